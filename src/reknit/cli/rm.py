@@ -49,6 +49,7 @@ from reknit.security.dashboard_token import TOKEN_FILE
 from .app import command, resolve_and_export_settings
 
 _RECORD_DIRECTORIES = ("leases", "marks", "brokers", "incidents", "results", "inputs")
+_STORES = ("broker", "broker-[0-9]*", "broker-before-*")
 _STATE_FILES = (
     "unfinished-*",
     "secret",
@@ -59,6 +60,7 @@ _STATE_FILES = (
     "run.lock",
     "name.lock",
     "control.lock",
+    "control-[0-9]*.lock",
 )
 
 
@@ -235,8 +237,8 @@ def _is_copy(path: StoragePath) -> bool:
 
 def _delete_state(job: JobDirectory) -> None:
     """Delete a job's event log, logs and other entries in the state directory."""
-    earlier_stores = job.path.glob(f"{job.store.name}-before-*")
-    for directory in (job.store, *earlier_stores, job.logs, job.traces, job.path / "nodes"):
+    stores = [store for pattern in _STORES for store in job.path.glob(pattern)]
+    for directory in (*stores, job.logs, job.traces, job.path / "nodes"):
         _delete_tree(directory)
     for pattern in _STATE_FILES:
         for file in job.path.glob(pattern):

@@ -6,6 +6,7 @@ up/            the shared broker and services of `reknit up`
 jobs/<job>/    endpoint.json, secret      the broker's address and credentials (mode 0600)
                run.json                   the processes of each node that runs on this machine
                control.lock               held by the process that runs the broker in `broker/`
+               control-<n>.lock           the same for `broker-<n>/`; the highest n is current
                run.lock                   held during an update of `run.json`
                name.lock                  reserves the job's name for a single-node run
                nodes/<node>.lock          held by the launcher of that node
@@ -47,7 +48,7 @@ from .paths import parse_path
 from .text_files import read_text
 
 _FALLBACK_PREFIX = "reknit-fallback-"
-_RECORDS = ("endpoint.json", "run.json", "up.json", "broker/credentials.json")
+_RECORDS = ("endpoint.json", "run.json", "up.json")
 
 
 class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,11 +101,32 @@ class ControlDirectory:
         path = self.path
         self.name = path.name
         self.home = path.parent  # The root of the state directory.
-        self.store = path / "broker"
         self.logs = path / "logs"
         self.traces = path / "traces"
         self.endpoint_file = path / "endpoint.json"
-        self._lock_file = path / "control.lock"
+
+    @property
+    def store(self) -> Path:
+        """The directory of the latest broker's event log."""
+        number = self._store_number()
+        return self.path / (f"broker-{number}" if number else "broker")
+
+    def start_new_store(self) -> None:
+        """Give the next broker an empty store and a free lock.
+
+        The earlier store keeps its name, because a suspended broker may write to it again.
+        """
+        (self.path / f"broker-{self._store_number() + 1}").mkdir(mode=0o700, exist_ok=True)
+
+    def _store_number(self) -> int:
+        suffixes = []
+        with contextlib.suppress(OSError):
+            suffixes = [store.name.removeprefix("broker-") for store in self.path.glob("broker-*")]
+        return max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
+
+    @property
+    def _lock_file(self) -> Path:
+        return self.path / f"{self.store.name.replace('broker', 'control')}.lock"
 
     def make(self) -> None:
         """Create this directory and those for logs and traces, accessible only to the user."""
@@ -121,7 +143,7 @@ class ControlDirectory:
 
     def check_formats(self) -> None:
         """Raise `NewerFormat` if a later release has written one of this directory's records."""
-        for name in _RECORDS:
+        for name in (*_RECORDS, f"{self.store.name}/credentials.json"):
             with contextlib.suppress(OSError):  # The file's reader or writer reports it.
                 check_format((self.path / name).read_bytes(), self.path / name)
 

@@ -169,21 +169,16 @@ class ControlPlane:
         host: str,
         port: int,
         credentials: BrokerCredentials | None = None,
-        *,
-        keeps_log: bool = True,
     ) -> bool:
         """Lock the directory for `command` and start its broker. Return False if it is locked.
 
         A rendezvous passes `credentials`, and has already set the `endpoint` that all nodes use.
-        Without `keeps_log`, the broker starts with an empty store, and the previous one is renamed.
         """
         directory = self.directory
         wait = READER_TIMEOUT if directory.holder().startswith(READ_ONLY_HOLDER) else LOCK_TIMEOUT
         with contextlib.ExitStack() as lock:
             if not lock.enter_context(directory.lock_broker(command, wait=wait)):
                 return False
-            if not keeps_log:
-                directory.store.rename(f"{directory.store}-before-{time.strftime('%Y%m%d-%H%M%S')}")
             broker = Broker(
                 directory.store,
                 port,

@@ -23,10 +23,12 @@ from reknit._utils.errors import (
     StoreUnreachable,
     Unauthorized,
 )
+from reknit._utils.mounts import has_local_locks
 from reknit.bus.bus import Bus
 from reknit.checkpoint.broker_records import BrokerRecords
 from reknit.checkpoint.commit import RunRecords
-from reknit.checkpoint.storage import in_thread, is_outage
+from reknit.checkpoint.directory import change_path
+from reknit.checkpoint.storage import in_thread, is_outage, read_if_exists, storage_path
 from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
 from reknit.config.hosts import join, split
 from reknit.config.sockets import free_port
@@ -36,7 +38,7 @@ from reknit.job.run.failover import BrokerRecord, BrokerWatch, Contact, Verdict
 
 from . import greeting, rendezvous
 from .broker_leases import LeaseReader, Renewals
-from .broker_lookup import stored_server_name
+from .broker_lookup import READ_ONLY_HOLDER, stored_server_name
 from .control_plane import ControlPlane, Notify
 from .rendezvous import RendezvousRole
 
@@ -68,6 +70,7 @@ class Failover:
     ) -> None:
         self.record: BrokerRecord | None = None
         self.run = ""
+        self.precedes_rollbacks = False  # See `ControlPlaneHosted`.
         self._role = role
         self._spec = spec
         self._plane = plane
@@ -263,8 +266,8 @@ class Failover:
             return False
         # Only the first broker needs the endpoint's port, which a suspended one may still occupy.
         endpoint = None if self.record else role.rendezvous
-        if not endpoint and await in_thread(lambda: plane.directory.is_broker_locked):
-            return False  # A launcher that shares the state directory still runs a broker.
+        if not endpoint and await in_thread(self._is_store_used_by_another_job, watch):
+            return False
         port = endpoint.port if endpoint else role.port or free_port(role.address)
         address = join(role.address, port)
         credentials = rendezvous.credentials_of(role, address, self._records.group)
@@ -275,22 +278,22 @@ class Failover:
             node=role.node,
             secret_tag=role.secret_tag,
         )
-        if not await in_thread(self._records.claim, record):
+        if not await in_thread(self._claim, record):
             return False
 
         self._renewals = Renewals(self._records, record)
         previous = watch.record.node if watch.record else ""
         plane.service_env = {BROKER_HOST: role.node, PREVIOUS_BROKER_HOST: previous}
         try:
-            stored = await in_thread(stored_server_name, plane.directory)
-            keeps_log = not stored or watch.may_keep_event_log(stored)
+            if await in_thread(self._needs_new_store, watch):
+                await in_thread(plane.directory.start_new_store)
             if endpoint:
-                await rendezvous.select_broker(role, plane, credentials, keeps_log=keeps_log)
+                await rendezvous.select_broker(role, plane, credentials)
             else:
                 plane.use_broker(
                     rendezvous.endpoint_at(role.secret, role.job, address, record.server_name)
                 )
-                plane.try_start_broker("run", role.address, port, credentials, keeps_log=keeps_log)
+                plane.try_start_broker("run", role.address, port, credentials)
         except (ReknitError, OSError) as error:
             if self.record:
                 if not self._may_host_at:
@@ -304,3 +307,38 @@ class Failover:
         if plane.hosts_broker:
             self.record = record
         return plane.hosts_broker or bool(endpoint)
+
+    def _claim(self, record: BrokerRecord) -> bool:
+        if self.run and self._spec.mode == "ring":
+            directory = storage_path(self._role.checkpoint_dir) / self._role.job
+            self.precedes_rollbacks = read_if_exists(change_path(directory, 1)) is None
+        return self._records.claim(record)
+
+    def _is_store_locked(self) -> bool:
+        directory = self._plane.directory
+        return directory.is_broker_locked and not directory.holder().startswith(READ_ONLY_HOLDER)
+
+    def _is_store_used_by_another_job(self, watch: BrokerWatch) -> bool:
+        """Return whether a job with the same name runs its broker in this state directory."""
+        if not self._is_store_locked():
+            return False
+        if watch.record is None:
+            return True
+        stored = stored_server_name(self._plane.directory)
+        if stored in ("", watch.record.server_name):
+            return False
+        return self._records.named(stored, before=watch.record) is None
+
+    def _needs_new_store(self, watch: BrokerWatch) -> bool:
+        """Return whether the store is outdated, or a replaced host may still write to it.
+
+        If the nodes share their state directory, NFS keeps the lock of a lost host for minutes.
+        """
+        directory = self._plane.directory
+        if self._is_store_locked():
+            return not self._is_store_used_by_another_job(watch)
+        stored = stored_server_name(directory)
+        may_be_running = watch.record and not (watch.lease and watch.lease.is_released)
+        if may_be_running and has_local_locks(directory.path):
+            return bool(stored)
+        return bool(stored) and not watch.may_keep_event_log(stored)

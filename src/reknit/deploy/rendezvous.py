@@ -206,11 +206,7 @@ def endpoint_at(secret: str, job: str, address: str, server_name: str) -> Endpoi
 
 
 async def select_broker(
-    role: RendezvousRole,
-    plane: ControlPlane,
-    credentials: BrokerCredentials | None = None,
-    *,
-    keeps_log: bool = True,
+    role: RendezvousRole, plane: ControlPlane, credentials: BrokerCredentials | None = None
 ) -> None:
     """Use the broker at the role's endpoint, and start it if this node hosts the rendezvous."""
     rendezvous = role.rendezvous
@@ -219,7 +215,7 @@ async def select_broker(
     credentials = credentials or credentials_of(role, address, role.group)
     plane.use_broker(endpoint_at(role.secret, role.job, str(rendezvous), credentials.server_name))
     if role.may_host:
-        await _start_broker(role, plane, credentials, keeps_log=keeps_log)
+        await _start_broker(role, plane, credentials)
     if not plane.hosts_broker and (greeting := await _read_greeting(rendezvous)):
         plane.use_broker(endpoint_at(role.secret, role.job, str(rendezvous), greeting.server_name))
 
@@ -236,7 +232,7 @@ async def log_in(endpoint: Endpoint, source: str, timeout: float) -> Bus:
 
 
 async def _start_broker(
-    role: RendezvousRole, plane: ControlPlane, credentials: BrokerCredentials, *, keeps_log: bool
+    role: RendezvousRole, plane: ControlPlane, credentials: BrokerCredentials
 ) -> None:
     """Start the job's broker, or wait until another launcher on this machine has started it."""
     rendezvous = role.rendezvous
@@ -247,9 +243,7 @@ async def _start_broker(
     interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
     deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:
-        while not plane.try_start_broker(
-            "run", interface, rendezvous.port, credentials, keeps_log=keeps_log
-        ):
+        while not plane.try_start_broker("run", interface, rendezvous.port, credentials):
             if await is_served(role):
                 return
             if time.monotonic() > deadline:

@@ -45,6 +45,9 @@ class ControlPlaneHosted(Event, frozen=True, tag="node.hosting"):
 
     node: str
     run: str
+    # Whether the checkpoint directory had no rollback when this node took over. Snapshots from
+    # before the takeover can then be restored while that directory is unavailable.
+    precedes_rollbacks: bool = False
 
 
 class NodeReady(Event, frozen=True, tag="node.ready"):

@@ -285,6 +285,7 @@ class Launcher:
             if self.run:
                 self.run.hosts_broker = True
                 self.run.replaced_host = previous.node
+                self.run.precedes_rollbacks = failover.precedes_rollbacks
             # Training waits for these two, so the other services must not slow down their start.
             await self._plane.serve(("membership", "shards"))
             self._tasks.start(self._plane.watch(bus, self._record_processes))

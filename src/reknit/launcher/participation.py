@@ -125,6 +125,7 @@ class Participation:
         self.agent_left: AgentLeft | None = None
         self.departures: dict[str, AgentLeft] = {}  # What each node's latest agent has reported.
         self.replaced_host = ""  # The node from which this one has taken over the control plane.
+        self.precedes_rollbacks = False  # See `ControlPlaneHosted`.
         self.was_removed = False  # The latest drain was deliberate, and needs no replacement.
 
         self._console = console
@@ -371,7 +372,9 @@ class Participation:
 
     def _announce_hosting(self) -> None:
         if self.hosts_broker and self.spec.fails_over:
-            self.bus.post(self.job, ControlPlaneHosted(self.node, self.spec.run))
+            event = ControlPlaneHosted(self.node, self.spec.run, self.precedes_rollbacks)
+            self.bus.post(self.job, event)
+            self.precedes_rollbacks = False  # It would be outdated in a later log.
 
     def on_new_log(self) -> None:
         """Register the run with a log that has replaced a lost one.

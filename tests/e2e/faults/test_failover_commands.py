@@ -43,9 +43,15 @@ def test_drained_host_hands_over_and_sigterm_to_all_nodes_does_not(sandbox: Sand
     job.complete("a")
 
 
-@pytest.mark.parametrize("mode", ["ring", "restart"])
-def test_suspended_host_rejoins_and_later_takes_over_again(sandbox: Sandbox, mode) -> None:
+@pytest.mark.parametrize(
+    ("mode", "shares_home"), [("ring", False), ("restart", False), ("ring", True)]
+)
+def test_suspended_host_rejoins_and_later_takes_over_again(
+    sandbox: Sandbox, mode, shares_home
+) -> None:
+    """A suspended host keeps the lock of its broker, as a dead one does on NFS."""
     job = FailoverJob(sandbox, mode)
+    job.shares_home = shares_home
     job.start_with_host(*"ab")
     job.signal("a", signal.SIGSTOP)
     job.wait_for_takeover("b")

@@ -12,7 +12,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -38,6 +38,7 @@ from reknit.checkpoint.storage import call_with_retries, in_background, storage_
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     CheckpointRestored,
+    ControlPlaneHosted,
     HistoryChanged,
     HistoryRequest,
     RestoreFailed,
@@ -108,7 +109,7 @@ class SavedStates:
     def latest_step(self) -> int:
         """Return the step of the latest saved state, or -1 if there is none."""
         manifest, store_error = _latest_manifest(self.job.context)
-        for part, _ in self._snapshots(manifest):
+        for part, _ in self._snapshots(manifest, store_error):
             return part.step
         if store_error:
             return 0  # The run then waits for the storage instead of starting from scratch.
@@ -161,7 +162,7 @@ class SavedStates:
 
         manifest, store_error = _latest_manifest(context)
         self._verifies_first = self._must_verify_first()
-        for part, file in self._snapshots(manifest):
+        for part, file in self._snapshots(manifest, store_error):
             if part.step >= preloaded_steps and (saved := self._load_snapshot(part, file, skipped)):
                 assert part.ring
                 position, records = msgpack_codec.unpack(saved.description.position)
@@ -314,7 +315,15 @@ class SavedStates:
             if event.run == self.job.context.run and event.request.rollback_to is not None
         ]
 
-    def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
+    def _takeover_precedes_rollbacks(self) -> bool:
+        with suppress(ControlPlaneUnreachable):
+            hosted = self.job.latest(ControlPlaneHosted, _LOOKUP_TIMEOUT) if self.job.bus else None
+            return hosted is not None and hosted.precedes_rollbacks
+        return False
+
+    def _snapshots(
+        self, manifest: Manifest | None, store_error: str | None
+    ) -> list[tuple[Part, SnapshotFile]]:
         """Return the snapshots that take precedence over a checkpoint, best first."""
         parts = [read_header(file.descriptor) for file in self.files]
         run = self.job.context.run
@@ -322,7 +331,11 @@ class SavedStates:
         if not usable:
             return []
         restored = None
-        rollbacks = self.rollbacks_before_takeover(min(part.generation for part in usable))
+        rollbacks = []
+        if not (store_error and self._takeover_precedes_rollbacks()):
+            self.job.store_error = store_error  # The next attempt can take minutes to fail.
+            rollbacks = self.rollbacks_before_takeover(min(part.generation for part in usable))
+            self.job.store_error = None
         if self.job.bus:
             try:
                 restored = position_in(run, self.job.latest(CheckpointRestored, _LOOKUP_TIMEOUT))

@@ -30,7 +30,12 @@ from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
-from reknit.events import CheckpointFailed, CheckpointRequested, WorkerRolledBack
+from reknit.events import (
+    CheckpointFailed,
+    CheckpointRequested,
+    ControlPlaneHosted,
+    WorkerRolledBack,
+)
 from reknit.events.job import GENERATIONS_PER_LOG
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of
@@ -612,6 +617,21 @@ def test_snapshot_waits_for_the_storage_only_if_its_log_is_lost(
     monkeypatch.setattr(restore, "time", clock)
     worker.job.generation = generation
     assert (worker.restore(), errors) == (4, waits)
+
+
+def test_snapshot_needs_no_storage_if_the_takeover_has_found_no_rollback(
+    ring: Ring, monkeypatch
+) -> None:
+    ring.start("a")
+    ring.run(5)
+    monkeypatch.setattr(restore, "list_resumable", mock.Mock(side_effect=StoreUnreachable("down")))
+    monkeypatch.setattr(restore, "read_changes", mock.Mock(side_effect=AssertionError))
+    worker = ring.new_worker()
+    latest = {ControlPlaneHosted: ControlPlaneHosted("b", "run", precedes_rollbacks=True)}
+    worker.job.generation = GENERATIONS_PER_LOG + 1
+    worker.job.bus = True
+    worker.job.latest = lambda kind, _timeout: latest.get(kind)
+    assert worker.restore() == 4
 
 
 def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch) -> None:
