@@ -23,6 +23,7 @@ class SaverGroup:
     nodes: tuple[str, ...]  # In rank order.
     store: str  # The address of the TCPStore, which the first saver serves.
     after_failure: bool  # Whether a rank has made the run fail.
+    is_final: bool = True  # If not, the job is waiting for nodes.
 
     @property
     def leader(self) -> str:

@@ -213,3 +213,19 @@ def test_nodes_of_a_separate_control_plane_elect_no_host(sandbox: Sandbox) -> No
     job.start("a")
     job.complete("a")
     assert not broker_addresses(job.checkpoint_dir, job.name)
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+def test_last_node_saves_while_it_waits_for_a_replacement(sandbox: Sandbox, mode) -> None:
+    job = FailoverJob(sandbox, mode)
+    job.flags += ["--nnodes=2", "--checkpoint-every-steps=100000"]
+    job.start("a")
+    job.launchers["a"].until("dashboard")
+    job.start("b")
+    job.wait_until_training(*"ab", steps=12)
+    job.kill_node("b")
+    job.launchers["a"].until("saved the snapshot of step")
+    assert readable_checkpoints(job.checkpoint_dir, job.name)[0].step > 0
+    job.start("c")
+    job.wait_until_training(*"ac")
+    job.complete(*"ac")

@@ -47,6 +47,7 @@ class SaveSnapshot(Action, frozen=True):
     """Write the latest snapshot as a checkpoint if it is unsaved. A `SaveEnded` input follows."""
 
     after_failure: bool = False
+    is_final: bool = True  # If not, the node stays in the job, and a failed save is not retried.
 
 
 class RequestExit(Action, frozen=True):
