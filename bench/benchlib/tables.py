@@ -450,12 +450,23 @@ def headlines(reports: dict[str, Any]) -> Rows:
     def row(title: str, *cells: str) -> dict[str, str]:
         return {"Measure": title, **dict(zip(map(_name, systems), cells, strict=True))}
 
-    for name, title in (
-        ("trainer_lora", "Time that a killed worker costs a LoRA Trainer"),
-        ("trainer_full", "The same when it trains all weights"),
-    ):
-        runs = reports[name]["runs"]
-        yield row(title, *(f"{median_of(runs[system], 'lost_s'):.1f} s" for system in systems))
+    def on_gpu(title: str, template: str, *names: str | None) -> dict[str, str]:
+        cases = reports["gpu"]["cases"]
+        return row(title, *(template.format(**cases[name]) if name else "n/a" for name in names))
+
+    modes = "ring", "restart", "python"
+    for title, model in (("a 0.5B model", "full"), ("an 8B model with LoRA", "lora")):
+        names = (f"{model}-{mode}" for mode in modes)
+        yield on_gpu(f"H200: a step of {title}", "{step_s:.2f} s", *names)
+    sizes = (reports["gpu"]["cases"][f"lora-{mode}"]["memory_mb"] for mode in modes)
+    yield row("H200: the host memory of that job", *(f"{size / 1000:.1f} GB" for size in sizes))
+    large = None, "state-restart", "state-torchrun"
+    yield on_gpu("H200: the delay of saving 18 GB", "{save_delay_s:.1f} s", *large)
+    yield on_gpu("H200: the cost of a kill with that state", "{kill[lost_s]:.1f} s", *large)
+
+    runs = reports["trainer_lora"]["runs"]
+    costs = (f"{median_of(runs[system], 'lost_s'):.1f} s" for system in systems)
+    yield row("CPU: the cost of a kill for a LoRA Trainer", *costs)
 
     pauses = {
         case["system"]: f"{case['pause']:.1f} s"
@@ -464,15 +475,13 @@ def headlines(reports: dict[str, Any]) -> Rows:
         for case in reports["failover"]["cases"]
         if (case["victim"], case["fault"]) == ("host", "kill")
     }
-    yield row("Pause after the first node is killed", *(pauses[system] for system in systems))
+    yield row(
+        "CPU: the pause after the first node is killed", *(pauses[system] for system in systems)
+    )
 
     cases = {case["case"]: case for case in reports["whole_job"]["cases"]}
     jobs = cases["ring"]["reknit"], cases["restart"]["reknit"], cases["ring"]["torchrun"]
-    yield row("A whole job without failures", *(f"{job['command_s']:.1f} s" for job in jobs))
-
-    runs = reports["trainer_lora"]["runs"]
-    sizes = (median_of(runs[system], "memory_mb") / 1000 for system in systems)
-    yield row("Memory of the LoRA job, without standbys", *(f"{size:.1f} GB" for size in sizes))
+    yield row("CPU: a whole job without failures", *(f"{job['command_s']:.1f} s" for job in jobs))
 
 
 def markdown(rows: Iterable[dict[str, str]]) -> str:
