@@ -89,6 +89,7 @@ nav:
       - reference/metrics.md
       - reference/traces.md
       - reference/report.md
+      - reference/history.md
       - reference/stored-formats.md
       - glossary.md
   - Design:

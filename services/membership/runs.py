@@ -32,6 +32,7 @@ from reknit.events import (
     CheckpointRequested,
     Continuation,
     Event,
+    HostLoss,
     HostsListed,
     JobFinished,
     JobScaled,
@@ -54,6 +55,7 @@ from .state import LogState, MembershipState
 
 # A waiting launcher repeats its request for a run, so an older request (in seconds) is abandoned.
 REQUEST_LIFETIME = 15.0
+_MAX_HOST_LOSSES = 32
 
 
 def apply(state: MembershipState[LogState], event: Event, at: float) -> bool:
@@ -168,9 +170,23 @@ def _continue_or_refuse(
         inherits_world=memory.world is not None,
         lost_node=memory.host,
         outage_seconds=memory.outage_seconds,
+        host_losses=_host_losses(memory, term or 0, state.local.broker_time),
     )
     continued = replace(spec, term=term, continuation=continuation)
     return _submit(state, continued, f"other nodes continue run {spec.run}")
+
+
+def _host_losses(memory: RunRemembered, term: int, now: float) -> tuple[HostLoss, ...]:
+    spec, world = memory.spec, memory.world
+    earlier = spec.continuation.host_losses if spec.continuation else ()
+    if not memory.host:
+        return earlier
+    has_ring = world is not None and world.mode == "ring" and world.status == "running"
+    nodes = {member.node for member in world.members} if world else set()
+    # A ring trains without a broker, unless it loses a member too.
+    seconds = 0.0 if has_ring and memory.host not in nodes else memory.outage_seconds
+    loss = HostLoss(memory.host, term, now - memory.outage_seconds, seconds)
+    return (*earlier, loss)[-_MAX_HOST_LOSSES:]
 
 
 def _restate(state: MembershipState[LogState], memory: RunRemembered) -> list[Publication]:

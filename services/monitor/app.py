@@ -16,9 +16,9 @@ from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
 from reknit.bus.reducer_types import Decision, ReducerInput
-from reknit.bus.service import HistoryHooks, Runner, Service, run_process, run_service
+from reknit.bus.service import JOB, HistoryHooks, Runner, Service, run_process, run_service
 from reknit.config.home import write_private
-from reknit.config.resolve import MONITOR_PORT_FILE, from_environment
+from reknit.config.resolve import JOB_SECRET, MONITOR_PORT_FILE, from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.service_health import UNDELIVERED_FILE, ServiceWatcher
 from reknit.events import Event
@@ -29,7 +29,7 @@ from .alerting import Notification
 from .autoscaler import ProviderRequest
 from .dashboard.server import serving
 from .decide import RecoveryTrace, decide
-from .incident_keeper import IncidentKeeper
+from .history_keeper import HistoryKeeper
 from .metrics import Sources
 from .notifications import Sender, notify, recipients
 from .providers import create_provider, scale_nodes
@@ -47,12 +47,13 @@ def main() -> None:
 
 
 async def _run() -> None:
+    job_secret = os.environ.pop(JOB_SECRET, "")  # Alert commands must not inherit it.
     settings = from_environment(MonitorSettings, os.environ)
     senders = recipients(settings)
     provider = create_provider(settings.provider)
     instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
     watcher = ServiceWatcher()
-    keeper = IncidentKeeper()
+    keeper = HistoryKeeper(os.getenv(JOB, ""), job_secret)
     tasks = Tasks()
 
     @contextlib.asynccontextmanager
@@ -65,7 +66,8 @@ async def _run() -> None:
             deliveries.push_async_callback(_report_last_failures, bus, runner, senders)
             for sender in senders:
                 await deliveries.enter_async_context(sender.sending())
-            await deliveries.enter_async_context(keeper.running(bus, lambda: runner.states))
+            if keeper.job:  # The monitor of a separate control plane has no job of its own.
+                await deliveries.enter_async_context(keeper.running(bus, runner))
             tasks.start(sources.poll(bus))
             tasks.start(watcher.run(bus))
             yield

@@ -1,7 +1,7 @@
 """The dashboard's curves and the Prometheus counters. Times are Unix times on the broker's clock.
 
 They are derived from the event log, and so survive a restart of the monitor. Only the curves of
-restart mode come from heartbeats.
+restart mode come from heartbeats. The stored history supplies what the log lacks.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, groupby
-from typing import Any, NamedTuple
+from itertools import accumulate, chain, dropwhile, groupby
 
 from reknit.events import (
     Alert,
@@ -29,33 +28,47 @@ from reknit.events import (
 from reknit.job.sampling.sample_order import known_schedule
 from reknit.job.sampling.step_time_histogram import bucket_index
 from reknit.job.status.model import Status
+from reknit.job.status.stored import Charts, Point, RunSummary
 
 POINTS_PER_LEVEL = 256
 MERGE_FACTOR = 4
 BURST_SECONDS = 0.1  # Values within this time form one point, as after a membership change.
 MAX_CURVES = 64  # Applies separately to the logged metrics and to the evaluations.
+MAX_CLOCK_SKEW = 10.0
 MAX_RUNS = 20
 MAX_CHECKPOINTS = 100
 MAX_FAILURES = 100
 FINISHED_RUN_POINTS = 400
 SUMMARY_POINTS = 300
-
-
-class Point(NamedTuple):
-    """Consecutive values of a series, with the time and the completed steps of the last one."""
-
-    time: float
-    step: int
-    mean: float
-    low: float
-    high: float
-    weight: int = 1
+STORED_POINTS = 1500  # For each curve.
+STORED_METRIC_POINTS = 12_000  # For all logged metrics and evaluations together.
 
 
 def _merge(points: Sequence[Point]) -> Point:
     times, steps, _, lows, highs, weights = zip(*points, strict=True)
     mean = sum(point.mean * point.weight for point in points) / sum(weights)
     return Point(times[-1], steps[-1], mean, min(lows), max(highs), sum(weights))
+
+
+def _is_covered(point: Point, last: Point) -> bool:
+    is_near = last.time - point.time < MAX_CLOCK_SKEW
+    return point.time <= last.time and not (is_near and point.step > last.step)
+
+
+def _thin(points: list[Point], limit: int) -> list[Point]:
+    """Merge the older points into about `limit`, and keep the first and the last ones exact.
+
+    The groups have equal weights, so neither a long pause nor a repetition costs resolution.
+    """
+    if len(points) <= limit:
+        return points
+    exact = limit // 5
+    older = points[1:-exact]
+    weights = list(accumulate(point.weight for point in older))
+    width = weights[-1] / (limit - exact - 2)
+    groups = groupby(zip(weights, older, strict=True), lambda pair: int(pair[0] / width))
+    merged = [_merge([point for _, point in group]) for _, group in groups]
+    return [points[0], *merged, *points[-exact:]]
 
 
 class Series:
@@ -98,9 +111,21 @@ class Series:
         buckets = groupby(points, lambda point: int((point.time - start) / width))
         return [_merge(list(bucket)) for _, bucket in buckets]
 
+    def prepend(self, earlier: Sequence[Point]) -> None:
+        """Put stored points in front, in place of the own points that they cover."""
+        if not earlier:
+            return
+        last = earlier[-1]
+        # The clock of another broker may be behind.
+        later = [
+            point._replace(time=max(point.time, last.time))
+            for point in dropwhile(lambda point: _is_covered(point, last), self.points())
+        ]
+        self._levels = [[last, *later], list(earlier[:-1])]
+
     def shrink(self) -> None:
         """Reduce the memory that the series of a finished run uses."""
-        self._levels = [self.points(FINISHED_RUN_POINTS)]
+        self._levels = [_thin(self.points(), FINISHED_RUN_POINTS)]
 
 
 @dataclass
@@ -116,41 +141,75 @@ class Histogram:
         self.seconds += seconds
 
 
-class RunSummary(NamedTuple):
-    """A row in the dashboard's table of runs, and the run's loss by step."""
-
-    row: dict[str, Any]
-    loss: list[Point]
-
-
 class History:
-    """The curves of a job's current run, and the checkpoints and totals of all its runs."""
+    """The curves of a job's current training, and the checkpoints and totals of all its runs."""
 
     def __init__(self) -> None:
-        self._earlier_runs: list[tuple[str, RunSummary]] = []
+        self._earlier_runs: dict[str, RunSummary] = {}
         self.checkpoints: dict[str, tuple[float, CheckpointCommitted]] = {}
         # The keys of these two are the name of a metric and its labels after `job_name`.
         self.totals: dict[tuple[str, ...], float] = defaultdict(float)
         self.histograms: dict[tuple[str, ...], Histogram] = defaultdict(Histogram)
+        self._reset_training()
         self._reset(0.0)
 
     def _reset(self, time: float) -> None:
         self.started = self.latest = time
         # The last sign of life of the run's nodes. Other events arrive long after a run has ended.
         self.active_until = time
-        self.failure_output: dict[str, str] = {}  # The latest traceback or stderr, by worker.
-        self.training_started = 0.0
         self.verified_slots = 0
         self._samples = 0  # Counts micro-batches if their size is unknown. A restore keeps it.
         self._progress = NodeProgress()
+        self._has_started = False
+
+    def _reset_training(self) -> None:
+        self.failure_output: dict[str, str] = {}  # The latest traceback or stderr, by worker.
+        self.training_started = 0.0
+        self.first_recorded_step: int | None = None  # In the ledger of this event log.
         self.curves: dict[str, Series] = defaultdict(Series)
         self.logged: dict[str, Series] = defaultdict(Series)
         self.evaluations: dict[str, Series] = defaultdict(Series)
 
-    def start_run(self, previous: Status, time: float) -> None:
-        """Replace the curves of the previous run with its summary."""
-        self._earlier_runs = self.runs(previous)[-MAX_RUNS:]
+    def start_run(self, previous: Status, time: float, *, resumes: bool) -> None:
+        """Summarize the previous run, and discard its curves unless the new run resumes it."""
+        self._earlier_runs = dict(self.runs(previous)[-MAX_RUNS:])
+        if resumes and previous.run:
+            self.curves["workers"].add(self.active_until, previous.completed_steps or 0, 0, 0.0)
+        else:
+            self._reset_training()
         self._reset(time)
+
+    def export(self, status: Status) -> Charts:
+        """Return a copy whose size does not depend on the length of the training."""
+        count = max(len(self.logged) + len(self.evaluations), 1)
+        limit = min(STORED_POINTS, STORED_METRIC_POINTS // count)
+        return Charts(
+            self.started,
+            self.training_started,
+            self.latest,
+            {name: _thin(each.points(), STORED_POINTS) for name, each in self.curves.items()},
+            {name: _thin(each.points(), limit) for name, each in self.logged.items()},
+            {name: _thin(each.points(), limit) for name, each in self.evaluations.items()},
+            dict(self.runs(status)),
+            dict(self.checkpoints),
+        )
+
+    def prepend(self, earlier: Charts, run: str) -> None:
+        """Add the stored part of the training whose current run is `run`. This is idempotent."""
+        for own, stored in (
+            (self.curves, earlier.curves),
+            (self.logged, earlier.logged),
+            (self.evaluations, earlier.evaluations),
+        ):
+            for name, points in stored.items():
+                if name in own or len(own) < MAX_CURVES:
+                    own[name].prepend(points)
+        self.training_started = earlier.training_started or self.training_started
+        self.latest = max(self.latest, earlier.latest)
+        if run in earlier.runs:
+            self.started = earlier.started
+        runs = [each for each in (self._earlier_runs | earlier.runs).items() if each[0] != run]
+        self._earlier_runs = dict(sorted(runs, key=lambda each: each[1].row["started"])[-MAX_RUNS:])
 
     def shrink(self) -> None:
         """Reduce the memory that a finished run uses."""
@@ -207,15 +266,18 @@ class History:
     def _add_world(self, world: WorldChanged, status: Status, time: float) -> None:
         size = len(world.members) if world.status == "running" else 0
         # In restart mode, only a restart counts as a change.
-        if world.mode == "ring" or (size and self.training_started):
+        if world.mode == "ring" or (size and self._has_started):
             self.totals["world_changes", _cause(world.planned)] += 1
-        if size and not self.training_started:
-            self.training_started = time
+        if size:
+            self._has_started = True
+            self.training_started = self.training_started or time
         # Sizes in quick succession must not be averaged into a fractional size.
         self.curves["workers"].add(time, status.completed_steps or 0, size, burst=0.0)
 
     def _add_steps(self, event: StepsCommitted, status: Status, before: int, time: float) -> None:
         step = status.ring.committed
+        if self.first_recorded_step is None or event.first < self.first_recorded_step:
+            self.first_recorded_step = event.first
         micro_batch = status.terms.micro_batch if status.terms else 0
         self._samples += (step - before) * status.slots * (micro_batch or 1)
         self.curves["samples"].add(time, step, self._samples)
@@ -258,10 +320,11 @@ class History:
             return []
         # Of the steps that were repeated after a restore, only the latest values remain.
         loss: list[Point] = []
-        for point in self.curves["loss"].points(SUMMARY_POINTS):
+        for point in self.curves["loss"].points(SUMMARY_POINTS, self.started):
             while loss and loss[-1].step >= point.step:
                 loss.pop()
             loss.append(point)
+        sizes = self.curves["workers"].points(since=self.started)
         row = {
             "started": self.started,
             "ended": self.active_until,
@@ -269,10 +332,10 @@ class History:
             "steps": status.completed_steps,
             "samples": self._samples or None,
             "changes": max(status.world_count - 1, 0),
-            "workers": max((point.high for point in self.curves["workers"].points()), default=0),
+            "workers": max((point.high for point in sizes), default=0),
             "loss": loss[-1].mean if loss else None,
         }
-        return [*self._earlier_runs, (status.run, RunSummary(row, loss))]
+        return [*self._earlier_runs.items(), (status.run, RunSummary(row, loss))]
 
 
 def _add_to(curves: dict[str, Series], name: str, time: float, step: int, value: float) -> None:

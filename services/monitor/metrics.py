@@ -22,7 +22,7 @@ from reknit.job.status.reporting import report
 
 from .history import Histogram
 from .notifications import Sender
-from .state import View
+from .state import StoredView, View
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -198,6 +198,8 @@ class Sources:
     senders: Sequence[Sender] = ()
     is_ready: Callable[[], bool] = lambda: True
     clock: Callable[[], float] = time.monotonic
+    # What the dashboard shows instead of the views while they are outdated.
+    replacement: Callable[[], StoredView | None] = lambda: None
     polled: Sequence[tuple[Any, ...]] = ()  # The latest samples of the services and brokers.
 
     async def poll(self, bus: Bus) -> None:

@@ -6,7 +6,9 @@ import copy
 import math
 from collections import defaultdict, deque
 from statistics import linear_regression
-from typing import Any
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from reknit.bus.reducer_types import ReducerInput
 from reknit.events import (
@@ -25,8 +27,18 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
+from reknit.job.status.cluster import (
+    ABSENT_STATES,
+    MAX_DEPARTED_NODES,
+    MAX_MEMBERSHIP_RECORDS,
+    MembershipRecord,
+)
 from reknit.job.status.goodput import summarize
+from reknit.job.status.messages import HIDDEN
 from reknit.job.status.model import Status
+from reknit.job.status.report import DetailedNodeReport, StatusReport, WorkerReport
+from reknit.job.status.reporting import describe_nodes
+from reknit.job.status.stored import MAX_WORKERS, StoredHistory
 
 from .alerting import AlertTimers
 from .history import History
@@ -37,6 +49,7 @@ MAX_HEARTBEAT_AGE = 3.0
 OUTAGE_SECONDS = 2.0  # Without any heartbeat, the monitor suspects its own connection.
 
 MAX_CARRIED_ALERTS = 1000
+_LEFT_UNSEEN = "it has not returned since the control plane moved"
 
 LINK_FAILURE_WINDOW = 600.0
 SAMPLE_INTERVAL = 2.0
@@ -75,6 +88,17 @@ class Trend:
         return overall if 0 < overall < 2 * recent else 0.0
 
 
+class StoredView(NamedTuple):
+    """A stored history. Its summary, report and nodes say whether the job is still alive."""
+
+    stored: StoredHistory
+    summary: StatusReport
+    report: dict[str, Any]
+    nodes: list[DetailedNodeReport]
+    history: History
+    gaps: str  # Why messages and output are missing, if they are.
+
+
 class View:
     """The monitor's state for one job. `instance_id` is set if the monitor has a provider."""
 
@@ -83,6 +107,8 @@ class View:
         self.job = status.job
         self.instance_id = instance_id
         self.history = History()
+        self.earlier: StoredHistory | None = None  # What was stored about the current training.
+        self.output: dict[str, str] = {}  # The last lines of each worker, if the history is stored.
         self.timers = AlertTimers()
         self.delivery_failures: dict[str, str] = {}  # The cause for each recipient of alerts.
         self.traced_incidents = 0
@@ -168,11 +194,13 @@ class View:
             event, item.now, item.publisher_time, item.seq, stored=at, trace=item.trace
         ):
             return
-        if status.timeline is not before.timeline:
+        resumes = status.timeline is before.timeline
+        if not resumes:
+            self.earlier, self.output = None, {}
             self.traced_incidents = 0
             self.submitted_at = item.now
         if status.run != before.run:
-            self.history.start_run(before, at)
+            self.history.start_run(before, at, resumes=resumes)
             self._start_run()
         if isinstance(event, IncidentsCarried):  # The earlier incidents already have their traces.
             first = own_incidents[0]
@@ -189,7 +217,10 @@ class View:
                 if (event.alert, event.subject) == ("node-lost", self.unreported_host):
                     self.unreported_host = ""
             case IncidentsCarried():
-                alerts = sorted({*event.alerts, *self.alert_log}, key=lambda entry: entry[0])
+                # A stored alert lacks its message if the secret has changed.
+                known = {(at, each.incident): (at, each) for at, each in event.alerts}
+                known |= {(at, each.incident): (at, each) for at, each in self.alert_log}
+                alerts = sorted(known.values(), key=lambda entry: entry[0])
                 self.alert_log = deque(alerts, maxlen=MAX_CARRIED_ALERTS)
             case WorldChanged() if spec and spec.continuation and spec.is_lost_with_log(event):
                 self.unreported_host = spec.continuation.lost_node
@@ -222,7 +253,8 @@ class View:
             case NodesRequested():
                 self.requested_nodes = event.nodes
                 self.nodes_requested_at = at
-            case JobFinished():
+            # Only a shared monitor accumulates finished jobs, and it stores no history.
+            case JobFinished() if not (status.spec and status.spec.has_stored_history):
                 self.history.shrink()
 
     def subject_of(self, failure: WorkerFailed) -> str:
@@ -280,6 +312,59 @@ class View:
             if worker.rss:
                 self.memory[worker.worker, worker.incarnation].add(now, worker.rss)
 
+    # The event log lacks what has happened under earlier brokers, which these methods add.
+
+    def continues(self, stored: StoredHistory) -> bool:
+        """Return whether a history is of the current training, and not of a later term."""
+        spec, timeline = self.status.spec, stored.timeline
+        is_same = timeline.first_run == self.status.timeline.first_run
+        return bool(spec and is_same and (timeline.term or 0) <= (spec.term or 0))
+
+    def continue_history(self, earlier: StoredHistory) -> None:
+        """Add a stored history of the current training. It may overlap with the event log."""
+        self.earlier = earlier
+        self.history.prepend(earlier.charts, self.status.run)
+        self.output |= _readable(earlier.output)
+        failures = _readable(earlier.failure_output)
+        self.history.failure_output = failures | self.history.failure_output
+
+    def changes(self) -> list[MembershipRecord]:
+        """Return the latest membership changes, oldest first."""
+        earlier = self.earlier.changes if self.earlier else []
+        changes = (*earlier, *self.status.worlds)
+        by_time = {(each.stored, each.generation, each.kind): each for each in changes}
+        return [by_time[key] for key in sorted(by_time)][-MAX_MEMBERSHIP_RECORDS:]
+
+    def nodes(self, now: float | None) -> list[DetailedNodeReport]:
+        """Return the nodes that have left, and then those of the event log."""
+        return self.earlier_nodes() + describe_nodes(
+            self.status, now, live=not self.status.finished
+        )
+
+    def earlier_nodes(self) -> list[DetailedNodeReport]:
+        """Return the nodes that the event log does not know."""
+        nodes = [
+            node
+            if node.state == "gone"
+            else replace(node, up=False, state="gone", reason=_LEFT_UNSEEN, workers=0, members=0)
+            for node in (self.earlier.nodes if self.earlier else ())
+            if node.node not in self.status.nodes
+        ]
+        return [replace(node, silent=None) for node in nodes[-MAX_DEPARTED_NODES:]]
+
+    def earlier_workers(self) -> list[WorkerReport]:
+        """Return the workers that the event log does not know."""
+        if not (self.earlier and self.earlier.status):
+            return []
+        workers = [
+            worker
+            if worker.state in ABSENT_STATES
+            else replace(worker, state="lost", note=_LEFT_UNSEEN, stuck="")
+            for worker in (*self.earlier.earlier_workers, *self.earlier.status.workers)
+            if worker.worker not in self.status.workers
+        ]
+        return workers[-MAX_WORKERS:]
+
     # In a long job, the service runner first replays an abridged log, which suffices for alerts.
     # It then replays the whole log into a second view in the background.
 
@@ -294,3 +379,8 @@ class View:
         self.history = complete.history
         self.traced_incidents = complete.traced_incidents
         return self
+
+
+def _readable(texts: dict[str, str]) -> dict[str, str]:
+    """Drop the texts that could not be decrypted."""
+    return {name: text for name, text in texts.items() if text != HIDDEN}

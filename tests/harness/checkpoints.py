@@ -11,10 +11,9 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from reknit._utils import msgpack_codec
-from reknit.checkpoint.carried_records import CarriedRecords, StoredIncidents
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.directory import list_manifests, write_manifest
+from reknit.checkpoint.history_files import HistoryFiles
 from reknit.checkpoint.lineage import Listed
 from reknit.checkpoint.manifest import Manifest, StoredFile, is_final_checkpoint
 from reknit.checkpoint.storage import storage_path
@@ -157,11 +156,10 @@ def broker_addresses(root: Path | str, job: str) -> list[str]:
     return [json.loads(record.read_text())["address"] for record in records]
 
 
-def stored_incidents(root: Path, job: str) -> str:
-    """Return a job's latest stored incidents as a text, including their compressed timeline."""
-    records = CarriedRecords(str(root), job, "incidents")
-    stored = records.read(records.keys()[-1], StoredIncidents)
-    return repr((stored, msgpack_codec.inflate(stored.carried.timeline)))
+def stored_incidents(root: Path | str, job: str) -> str:
+    """Return all that a reader without the secret can learn from a job's history, as a text."""
+    found = HistoryFiles(str(root), job, secrets=()).latest()
+    return repr(found.history) if found else ""
 
 
 def carried_files(root: Path, job: str, kind: str) -> dict[int, bytes]:

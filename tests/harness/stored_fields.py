@@ -15,6 +15,7 @@ from reknit.checkpoint.manifest import Manifest
 from reknit.events import Event, kind_of
 from reknit.job.run.history import RecordedChange
 from reknit.job.run.terms import RunRecord
+from reknit.job.status.stored import StoredHistory
 from reknit.security.authority import Authority
 from reknit.security.key_file import Key
 
@@ -26,6 +27,7 @@ FILES = {
     "rollback or skip": RecordedChange,
     "certificate authority": Authority,
     "credentials file": Key,
+    "history": StoredHistory,
 }
 
 

@@ -29,6 +29,7 @@ from reknit.events.subjects import valid_name
 
 from .decision import outages
 from .decision.outages import Fault
+from .last_lines import LastLines
 from .lines import LineSplitter
 
 _MAX_TRACEBACKS = 1000  # The number that the console remembers.
@@ -98,6 +99,7 @@ class WorkerLogs:
 
     def __init__(self, directory: Path, max_bytes: int = 100 << 20) -> None:
         self.free_bytes: int | None = None
+        self.last_lines = LastLines()
         self._directory = directory
         self._max_bytes = max_bytes  # The size at which a file is rotated.
         self._files: dict[str, LogFile] = {}
@@ -186,6 +188,7 @@ class OutputPipe:
         self.is_congested: Callable[[], bool] = lambda: False
         self._fd = fd
         self._copy = partial(logs.write, worker)
+        self._remember = partial(logs.last_lines.add, worker)
         self._show = partial(console.line, worker, error=error)
         self._console = console
         self._show_bar = partial(console.bar, worker)
@@ -260,6 +263,7 @@ class OutputPipe:
 
     def _on_line(self, line: bytes) -> None:
         self._tail.append(line[:_MAX_TAIL_LINE_BYTES])
+        self._remember(line)
         if self.forward:
             return
         if line == b"Traceback (most recent call last):":

@@ -4,7 +4,7 @@
 |---|---|
 | `/`, `/page/…` | The static files. |
 | `/stream?job=` | Server-sent events: one `whole` snapshot, followed by `patch` events. |
-| `/charts?job=&since=&until=&most=` | The curves of the current run, as columns. |
+| `/charts?job=&since=&until=&most=` | The curves of the current training, as columns. |
 | `/report?job=` | The goodput, the incidents and the advice, as in `reknit report --json`. |
 | `/runs?job=` | The loss of each run, by step. |
 | `/output?job=&worker=` | The latest output of a worker. |
@@ -20,6 +20,7 @@ import json
 import math
 import mimetypes
 import os
+import re
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -36,18 +37,21 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response, Strea
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import MALFORMED, ReknitError, UsageError
 from reknit._utils.formatting import format_count
 from reknit._utils.state_files import read_tail, service_of
 from reknit.config.home import Home
 from reknit.events import Event, JobStopRequested
 from reknit.job.status import requests
+from reknit.job.status.messages import HIDDEN
 from reknit.job.status.model import Status
+from reknit.job.status.stored import with_failure
 from reknit.services.monitor.metrics import Sources
 from reknit.services.monitor.state import View
 
 from .access import AccessPolicy
-from .snapshot import Json, charts, columns, patch, snapshot, state_of
+from .snapshot import Json, charts, columns, patch, snapshot, state_of, stored_snapshot
 
 UPDATE_INTERVAL = 0.25
 MAX_CPU_FRACTION = 0.05  # Limits the time spent on snapshots, so large jobs update less often.
@@ -64,6 +68,7 @@ _PAGE_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
+_TERMINAL_CODE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 _UNCACHED = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 
 
@@ -87,9 +92,11 @@ class Server(uvicorn.Server):
         yield
 
 
-def application(sources: Sources, policy: AccessPolicy) -> ASGIApp:
-    """Return the routes behind an access policy."""
-    app = Starlette(routes=routes(sources))
+def application(
+    sources: Sources, policy: AccessPolicy, stop: asyncio.Event | None = None
+) -> ASGIApp:
+    """Return the routes behind an access policy. `stop` ends each stream after a last update."""
+    app = Starlette(routes=routes(sources, stop))
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         rejection = policy.check(scope["path"], Headers(scope=scope))
@@ -99,9 +106,9 @@ def application(sources: Sources, policy: AccessPolicy) -> ASGIApp:
     return guarded
 
 
-def routes(sources: Sources) -> list[Route]:
+def routes(sources: Sources, stop: asyncio.Event | None = None) -> list[Route]:
     """Return the routes without any protection."""
-    handlers = _Handlers(sources)
+    handlers = _Handlers(sources, stop or asyncio.Event())
     return [
         Route("/", handlers.file),
         Route("/page/{name:path}", handlers.file),
@@ -120,8 +127,9 @@ def routes(sources: Sources) -> list[Route]:
 class _Handlers:
     """All handlers are coroutines, because another thread must not read a view while it changes."""
 
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: Sources, stop: asyncio.Event) -> None:
         self._sources = sources
+        self._stop = stop
         self._snapshots: dict[str, Json] = {}  # The browsers that display a job share its snapshot.
         self._files = {
             str(file.relative_to(_STATIC)): file.read_bytes() for file in _STATIC.rglob("*.*")
@@ -161,8 +169,12 @@ class _Handlers:
     async def _updates(self, job: str) -> AsyncIterator[str]:
         sent: Json = {}
         idle_seconds = 0.0
-        while True:
-            current = self._snapshots.get(job) or self._take_snapshot(job)
+        is_last = False
+        while not is_last:
+            is_last = self._stop.is_set()
+            current = self._snapshots.get(job)
+            if current is None or is_last:
+                current = self._take_snapshot(job)
             if current is not sent and (changes := patch(sent, current)):
                 yield f"event: {'patch' if sent else 'whole'}\ndata: {json.dumps(changes)}\n\n"
                 idle_seconds = 0.0
@@ -170,17 +182,19 @@ class _Handlers:
                 yield ": keep-alive\n\n"
                 idle_seconds = 0.0
             sent = current
-            await asyncio.sleep(UPDATE_INTERVAL)
+            await wait_for_event(self._stop, UPDATE_INTERVAL)
             idle_seconds += UPDATE_INTERVAL
 
     def _take_snapshot(self, job: str) -> Json:
         started = time.perf_counter()
         fields = {"jobs": {name: self._state(view) for name, view in self._sources.views().items()}}
-        if view := self._find(job):
+        if stored := self._sources.replacement():
+            fields = {"jobs": {stored.summary.job: stored.summary.state}} | stored_snapshot(stored)
+        elif view := self._find(job):
             fields |= snapshot(view, self._now())
         self._snapshots[job] = fields
         lifetime = max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION)
-        asyncio.get_running_loop().call_later(lifetime, self._snapshots.pop, job)
+        asyncio.get_running_loop().call_later(lifetime, self._snapshots.pop, job, None)
         return fields
 
     async def charts(self, request: Request) -> Response:
@@ -192,48 +206,61 @@ class _Handlers:
         except ValueError:
             message = "the parameters 'since', 'until' and 'most' must be numbers"
             raise HTTPException(400, message) from None
-        return _json(charts(self._view(request).history, since, until, max_points))
+        view = self._sources.replacement() or self._view(request)
+        return _json(charts(view.history, since, until, max_points))
 
     async def report(self, request: Request) -> Response:
+        if stored := self._sources.replacement():
+            return _json(stored.report)
         view = self._view(request)
         if view.status.is_abridged:
             return _json({"error": "the monitor is still reading the job's history"}, 503)
         return _json(view.report() | {"state": self._state(view)})
 
     async def runs(self, request: Request) -> Response:
-        view = self._view(request)
-        return _json(
-            {run: columns(loss) for run, (_, loss) in view.history.runs(view.status) if loss}
-        )
+        if stored := self._sources.replacement():
+            runs = list(stored.stored.charts.runs.items())
+        else:
+            view = self._view(request)
+            runs = view.history.runs(view.status)
+        return _json({run: columns(loss) for run, (_, loss) in runs if loss})
 
     async def output(self, request: Request) -> Response:
-        """Try the worker's agent, then the local log file, and then the worker's exit event."""
-        view = self._view(request)
         name = request.query_params.get("worker", "")
+        if view := self._sources.replacement():
+            output, failures = view.stored.output, view.stored.failure_output
+            text = with_failure(output.get(name, ""), failures.get(name, ""))
+            if HIDDEN in (output.get(name), failures.get(name)) or not text:
+                text = f"--- {view.gaps or 'No output of this worker is stored'} ---"
+        else:
+            text = await self._live_output(self._view(request), name)
+        return PlainTextResponse(_TERMINAL_CODE.sub("", text), headers=_UNCACHED)
+
+    async def _live_output(self, view: View, name: str) -> str:
+        """Try the worker's agent, the local log file, the stored history and the exit event."""
         worker = view.status.workers.get(name)
-        if not worker:
+        if not worker and all(name != each.worker for each in view.earlier_workers()):
             raise HTTPException(404, "worker not found")
-        output = None
-        if self._sources.bus and worker.node:
+        reply = None
+        if self._sources.bus and worker and worker.node:
             with contextlib.suppress(ReknitError):
-                output = await self._sources.bus.request_once(
+                reply = await self._sources.bus.request_once(
                     service_of(view.job), worker.node, name.encode(), timeout=AGENT_TIMEOUT
                 )
-        if not output:
-            directory = Home.at(os.getenv("REKNIT_HOME", "")).job(view.job).logs
-            output = await asyncio.to_thread(read_tail, directory, name)
-        text = ""
-        if output:
-            text = output.decode(errors="replace")
-        elif exited := worker.exit:
+        directory = Home.at(os.getenv("REKNIT_HOME", "")).job(view.job).logs
+        data = reply or (await asyncio.to_thread(read_tail, directory, name) if worker else b"")
+        text = data.decode(errors="replace") if data else view.output.get(name, "")
+        if not text and worker and (exited := worker.exit):
             text = exited.error.traceback if exited.error else exited.stderr_tail
-        # The output of a replacement may have displaced the traceback.
-        failure = view.history.failure_output.get(name, "")
-        if any(line not in text for line in failure.splitlines()):
-            text = f"--- The latest failure ---\n{failure}\n--- The latest output ---\n{text}"
-        return PlainTextResponse(text, headers=_UNCACHED)
+        text = with_failure(text, view.history.failure_output.get(name, ""))
+        if reply is None and not data:
+            detail = "These are its last known lines" if text else "None of its output is known"
+            text = f"--- The worker's node is unreachable. {detail}. ---\n{text}"
+        return text
 
     async def act(self, request: Request) -> Response:
+        if self._sources.replacement():
+            return _json({"error": "the dashboard is read-only without the job's broker"}, 409)
         if not self._sources.bus:
             return _json(
                 {"error": "the dashboard is read-only because the job is not running"}, 409

@@ -61,7 +61,8 @@ async def serving(
                 from . import routes  # noqa: PLC0415
 
                 has_clients = True
-                await routes.Server(routes.application(sources, policy), stop).serve([listener])
+                application = routes.application(sources, policy, stop)
+                await routes.Server(application, stop).serve([listener])
         except Exception as error:  # noqa: BLE001 - The alerts must work regardless.
             _log.error("the dashboard has stopped unexpectedly", exc_info=error)
 

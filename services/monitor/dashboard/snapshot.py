@@ -7,6 +7,8 @@ changed.
 
 from __future__ import annotations
 
+import copy
+import shlex
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,10 +16,16 @@ import msgspec
 
 from reknit._utils.formatting import format_names
 from reknit.job.status.cluster import ABSENT_STATES, MembershipRecord, NodeStatus
-from reknit.job.status.report import MeasuredWorkerReport, WorkerReport
+from reknit.job.status.report import (
+    DetailedNodeReport,
+    MeasuredWorkerReport,
+    StatusReport,
+    WorkerReport,
+)
 from reknit.job.status.reporting import report
-from reknit.services.monitor.history import History, Point, Series
-from reknit.services.monitor.state import View
+from reknit.job.status.stored import Point
+from reknit.services.monitor.history import History, Series
+from reknit.services.monitor.state import StoredView, View
 
 Json = dict[str, Any]
 
@@ -44,29 +52,78 @@ def state_of(view: View, now: float | None) -> tuple[str, str]:
 
 def snapshot(view: View, now: float | None) -> Json:
     """Return a job's snapshot. `now` is None if only its stored event log is available."""
-    status, history = view.status, view.history
+    status, history, spec = view.status, view.history, view.status.spec
     summary = report(status, now)
     state, reason = state_of(view, now)
     if state != summary.state:
         summary.state, summary.reason = state, reason
-    summary.progress.rate = _rounded(summary.progress.rate, 3)
     is_over = status.finished is not None
     is_live = now is not None and not is_over and not status.interrupted
 
     runs = {run: each.row for run, each in history.runs(status)}
     if status.run:
         runs[status.run].update(outcome=state, ended=0.0 if is_live else history.active_until)
-    fields = msgspec.structs.asdict(summary) | {
-        "workers": {
-            worker.worker: _steady(worker, is_over=is_over) for worker in summary.listed_workers
-        },
-        "nodes": {name: _node(node, now, is_over=is_over) for name, node in status.nodes.items()},
-        "alerts": {f"{alert.alert} {alert.subject}": alert for alert in summary.alerts},
-        "worlds": {world.generation: _change(world) for world in status.worlds},
-        "servers": [server.cells for server in summary.reduction.servers],
+    nodes = {node.node: _stored_node(node) for node in view.earlier_nodes()}
+    nodes |= {name: _node(node, now, is_over=is_over) for name, node in status.nodes.items()}
+    command = ["reknit", "dashboard", "--job", view.job]
+    if spec and spec.has_stored_history:
+        command += ["--checkpoint-dir", spec.checkpoint_dir]
+    fields = _common(summary, history, view.earlier_workers(), view.changes()) | {
+        "nodes": nodes,
         "live": is_live,
         "is_copy": now is None,
+        "can_move": bool(spec and spec.fails_over),
+        "command": shlex.join(command),
         "slots": status.slots,
+        "first_recorded_step": history.first_recorded_step,
+        "compared": history.verified_slots,
+        "runs": runs,
+        # The monitor of an ended job exits before the page could request the final report.
+        "report": view.report() if is_over and not status.is_abridged else None,
+    }
+    return dict(msgspec.to_builtins(fields, str_keys=True))
+
+
+def stored_snapshot(view: StoredView) -> Json:
+    """Return the snapshot of a job whose event log is not available."""
+    stored, summary = view.stored, copy.deepcopy(view.summary)
+    is_live = not summary.outcome and summary.state != "interrupted"
+    runs = {run: dict(each.row) for run, each in stored.charts.runs.items()}
+    runs[stored.run].update(outcome=summary.state, **({"ended": 0.0} if is_live else {}))
+    fields = _common(summary, view.history, stored.earlier_workers, stored.changes) | {
+        "nodes": {node.node: _stored_node(node) for node in view.nodes},
+        "live": is_live,
+        "stored_at": stored.written_at,
+        "gaps": view.gaps,
+        "runs": runs,
+        "report": view.report,
+    }
+    return dict(msgspec.to_builtins(fields, str_keys=True))
+
+
+def _common(
+    summary: StatusReport,
+    history: History,
+    earlier_workers: Sequence[WorkerReport],
+    changes: Sequence[MembershipRecord],
+) -> Json:
+    summary.progress.rate = _rounded(summary.progress.rate, 3)
+    is_over = bool(summary.outcome)
+    workers = {
+        worker.worker: msgspec.to_builtins(worker) | {"is_earlier": True}
+        for worker in earlier_workers
+    }
+    workers |= {worker.worker: _steady(worker, is_over=is_over) for worker in summary.workers}
+    worlds: Json = {}
+    for change in changes:
+        key = str(change.generation)
+        # A new event log repeats the latest generation, and each run counts from 1.
+        worlds[f"{key}@{change.stored}" if key in worlds else key] = _change(change)
+    return msgspec.structs.asdict(summary) | {
+        "workers": workers,
+        "alerts": {f"{alert.alert} {alert.subject}": alert for alert in summary.alerts},
+        "worlds": worlds,
+        "servers": [server.cells for server in summary.reduction.servers],
         "started": history.started,
         "training_started": history.training_started,
         "latest": history.latest,
@@ -74,11 +131,8 @@ def snapshot(view: View, now: float | None) -> Json:
             name: {"time": time, "step": event.step, "bytes": event.bytes, "path": event.path}
             for name, (time, event) in history.checkpoints.items()
         },
-        "compared": history.verified_slots,
         "curves": {"logged": list(history.logged), "measured": list(history.evaluations)},
-        "runs": runs,
     }
-    return dict(msgspec.to_builtins(fields, str_keys=True))
 
 
 def _steady(worker: WorkerReport, *, is_over: bool) -> WorkerReport:
@@ -118,16 +172,24 @@ def _node(node: NodeStatus, now: float | None, *, is_over: bool) -> Json:
     return row
 
 
+def _stored_node(node: DetailedNodeReport) -> Json:
+    is_up = node.state != "gone"
+    left = "" if is_up else node.reason
+    return {"host": node.host, "up": is_up, "restarts": node.restarts, "left": left}
+
+
 def _change(world: MembershipRecord) -> Json:
+    is_takeover = world.kind == "moved"  # Its fields describe a change in the earlier event log.
     return {
+        "generation": world.generation,
         "time": world.stored,
         "kind": world.kind,
-        "reason": world.reason,
+        "reason": "the control plane has moved" if is_takeover else world.reason,
         "step": world.step,
         "recovered": world.recovery_seconds,
         "trace": world.trace,
-        "added": format_names(world.added, 4),
-        "removed": format_names(world.removed, 4),
+        "added": "" if is_takeover else format_names(world.added, 4),
+        "removed": "" if is_takeover else format_names(world.removed, 4),
     }
 
 
@@ -157,7 +219,7 @@ def patch(before: Json, after: Json) -> Json:
 
 
 def charts(history: History, since: float, until: float, max_points: int) -> Json:
-    """Return the curves of the current run between two Unix times."""
+    """Return the curves of the current training between two Unix times."""
 
     def cut(series: Series) -> list[Point]:
         return series.points(min(max(max_points, 2), MAX_POINTS), since, until)
@@ -183,7 +245,9 @@ def _rates(totals: Sequence[Point]) -> list[Point]:
     rates = []
     before = totals[0]
     for point in totals:
-        if (seconds := point.time - before.time) >= MIN_RATE_INTERVAL:
+        if point.high < before.high:  # Another run or event log has started to count.
+            before = point
+        elif (seconds := point.time - before.time) >= MIN_RATE_INTERVAL:
             rate = (point.high - before.high) / seconds
             rates.append(Point(point.time, point.step, rate, rate, rate))
             before = point

@@ -212,14 +212,33 @@ def _paused_job(view: View) -> Findings:
         return
     if world.mode == "restart" and not world.awaiting:
         return  # The ranks are being stopped for a restart.
-    alert, hold = AlertType.INSUFFICIENT_WORKERS, 60.0
+    alert, hold, hint = AlertType.INSUFFICIENT_WORKERS, 60.0, ADD_WORKERS_HINT
     lost = view.status.lost.keys()
     have_all_left = world.removed and not world.members and lost.isdisjoint(world.removed)
     if lost and not have_all_left:
         # The hold avoids a false alarm if the remaining nodes are now leaving gracefully.
         alert, hold = AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, 5.0
+    elif _waits_only_for_setup(view):  # A first import or download can take many minutes.
+        hold, hint = 1800.0, "enough nodes have joined; check their setup with `reknit logs`"
     cause = f"waiting for {world.awaiting}" if world.awaiting else world.reason
-    yield Finding(alert, view.job, f"paused: {cause}", ADD_WORKERS_HINT, hold)
+    yield Finding(alert, view.job, f"paused: {cause}", hint, hold)
+
+
+def _waits_only_for_setup(view: View) -> bool:
+    """Return whether the job has enough nodes as soon as their first workers are ready."""
+    status = view.status
+    states: dict[str, set[str]] = {node.node: set() for node in status.nodes_up}
+    for worker in status.workers.values():
+        states.get(worker.node, set()).add(worker.state)
+    healthy = [
+        states[node.node]
+        for node in status.nodes_up
+        if not (
+            node.restarts or node.unhealthy or node.quarantine or "refused" in states[node.node]
+        )
+    ]
+    is_starting = any(not each or "starting" in each for each in healthy)
+    return bool(is_starting and status.spec and len(healthy) >= status.spec.min_nodes)
 
 
 @rule(AlertType.RESIZE_FAILED)

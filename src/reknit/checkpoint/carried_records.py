@@ -1,7 +1,7 @@
-"""Stores what a job's next event log needs from the current one, if the control plane can move.
+"""Stores what must outlive a job's event log.
 
     <checkpoint_dir>/<job>/run-records/
-        incidents/<term>-<number>.msgpack   the monitor's incidents and alerts
+        incidents/<term>-<number>.msgpack   the job's history; see `history_files`
         results/<term>-<number>.msgpack     the progress of `reknit.lease`
 
 Each event log has its own terms, so a replaced host cannot overwrite the files of its successor.
@@ -10,13 +10,12 @@ Each event log has its own terms, so a replaced host cannot overwrite the files 
 from __future__ import annotations
 
 import re
-from typing import Any, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
 from reknit._utils import msgpack_codec
 from reknit._utils.formats import FIRST_FORMAT, refuse_newer
-from reknit.events import IncidentsCarried
 from reknit.job.run.terms import RunRecord
 
 from .directory import RUN_RECORDS
@@ -32,14 +31,6 @@ _TIMEOUT = 5.0  # Seconds for which a request to an object store is retried.
 class _File(msgspec.Struct):
     content: bytes = b""
     format: int = FIRST_FORMAT
-
-
-class StoredIncidents(msgspec.Struct):
-    """The contents of a file in `incidents`."""
-
-    first_run: str
-    carried: IncidentsCarried
-    report: dict[str, Any]  # For `reknit report`, once the job's machines are gone.
 
 
 class CarriedRecords:

@@ -27,7 +27,7 @@ class KeeperLoop:
         self._pause_share = pause_share
         self._is_due = asyncio.Event()
         self._is_urgent = asyncio.Event()
-        self._is_ending = False
+        self.is_ending = False
 
     def wake(self, *, is_urgent: bool = False) -> None:
         """Schedule an update. An urgent one ends the current pause."""
@@ -43,7 +43,7 @@ class KeeperLoop:
             try:
                 yield
             finally:
-                self._is_ending = True
+                self.is_ending = True
                 self.wake(is_urgent=True)
                 await asyncio.wait({task}, timeout=_FLUSH_TIMEOUT)
 
@@ -54,7 +54,7 @@ class KeeperLoop:
             await self._is_due.wait()
             self._is_due.clear()
             self._is_urgent.clear()
-            is_last = self._is_ending
+            is_last = self.is_ending
             pause = max(_MIN_PAUSE, self._pause_share * (time.monotonic() - started))
             try:
                 await update()

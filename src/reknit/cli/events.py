@@ -19,6 +19,7 @@ from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
+from reknit.deploy.history_reader import HistoryReader, open_job_or_history
 from reknit.deploy.job_reader import JobReader, open_job, warn_of_missing_services
 from reknit.deploy.service_health import ServiceWatcher
 from reknit.events import AREAS, Alert, Event, IncidentsCarried, JobFinished, JobSubmitted, kind_of
@@ -86,7 +87,9 @@ async def events(
         else:
             rows.append(_row_of(received))
 
-    await _for_each_event(settings, show, _parse_areas(area), follow=follow)
+    areas = _parse_areas(area)
+    async with open_job(settings) as reader:
+        await _for_each_event(reader, show, areas, follow=follow)
     if as_json and not follow:
         output.document(rows)
 
@@ -105,20 +108,28 @@ async def alerts(
 
     With --all or --follow, print a line each time an alert is raised or cleared.
     """
-    if follow:
-        await _for_each_event(
-            settings, functools.partial(_show_alert, as_json=as_json), ["monitor"], follow=True
-        )
-        return
-    async with open_job(settings) as reader:
-        status = Status(reader.job)
-        log: list[Received] = []
-        await reader.bus.read(log.append, job=reader.job, abridged=True)
-        for received in log:
-            status.apply(received.event)
-        if status.finished is None:
-            status.services = await reader.check_services()
-            warn_of_missing_services(status.services)
+    async with open_job_or_history(settings) as source:
+        if follow and isinstance(source, HistoryReader):
+            await _follow_stored_alerts(source, as_json=as_json)
+        elif isinstance(source, HistoryReader):
+            rows = _stored_rows(source, include_cleared=include_cleared)
+            print_rows(rows, "no active alerts", _alert_cells, as_json=as_json)
+        elif follow:
+            show = functools.partial(_show_alert, as_json=as_json)
+            await _for_each_event(source, show, ["monitor"], follow=True)
+        else:
+            await _print_alerts(source, include_cleared=include_cleared, as_json=as_json)
+
+
+async def _print_alerts(reader: JobReader, *, include_cleared: bool, as_json: bool) -> None:
+    status = Status(reader.job)
+    log: list[Received] = []
+    await reader.bus.read(log.append, job=reader.job, abridged=True)
+    for received in log:
+        status.apply(received.event)
+    if status.finished is None:
+        status.services = await reader.check_services()
+        warn_of_missing_services(status.services)
     for received in [entry for entry in log if isinstance(entry.event, IncidentsCarried)][-1:]:
         log[:0] = _carried_alerts(received)
     # Comparing identities excludes equal events from earlier occurrences of an active alert.
@@ -132,6 +143,26 @@ async def alerts(
         print_rows(rows, "no active alerts", _alert_cells, as_json=as_json)
 
 
+def _stored_rows(reader: HistoryReader, *, include_cleared: bool) -> list[dict[str, Any]]:
+    """Return the stored alerts in the form of `_row_of`. They have no position in a log."""
+    alerts = reader.history.alerts
+    if not include_cleared:
+        latest = {(alert.alert, alert.subject): (at, alert) for at, alert in alerts}
+        alerts = [each for each in alerts if each in latest.values() and each[1].state == "raised"]
+    common = {"job": reader.job, "source": "monitor", "trace": ""}
+    return [{"seq": 0, "time": at, **common, "event": output.plain(alert)} for at, alert in alerts]
+
+
+async def _follow_stored_alerts(reader: HistoryReader, *, as_json: bool) -> None:
+    shown = set()
+    async for _ in reader.follow():
+        for row in _stored_rows(reader, include_cleared=True):
+            key = row["time"], row["event"]["alert"], row["event"]["subject"]
+            if key not in shown:
+                shown.add(key)
+                _print_alert(row, as_json=as_json)
+
+
 def _carried_alerts(received: Received) -> list[Received]:
     """Return the alerts of earlier event logs, as if they were events of this one."""
     assert isinstance(received.event, IncidentsCarried)
@@ -142,14 +173,17 @@ def _carried_alerts(received: Received) -> list[Received]:
 
 
 def _show_alert(received: Received, *, as_json: bool) -> None:
-    alert = received.event
-    if not isinstance(alert, Alert):
-        return
+    if isinstance(received.event, Alert):
+        _print_alert(_row_of(received), as_json=as_json)
+
+
+def _print_alert(row: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
-        output.line(_row_of(received))
+        output.line(row)
     else:
-        hint = f" ({alert.suggestion})" if alert.suggestion else ""
-        output.data(_ALERT_LINE.format_map(_alert_cells(_row_of(received))) + hint)
+        cells = _alert_cells(row)
+        hint = f" ({cells['suggestion']})" if cells["suggestion"] else ""
+        output.data(_ALERT_LINE.format_map(cells) + hint)
 
 
 def _alert_cells(row: dict[str, Any]) -> dict[str, Any]:
@@ -164,23 +198,22 @@ def _alert_cells(row: dict[str, Any]) -> dict[str, Any]:
 
 
 async def _for_each_event(
-    settings: Settings, show: Show, areas: Sequence[str] | None, *, follow: bool
+    reader: JobReader, show: Show, areas: Sequence[str] | None, *, follow: bool
 ) -> None:
     """Call `show` for each event of a job.
 
     With `follow`, also wait for new events until the job finishes.
     """
-    async with open_job(settings) as reader:
-        if follow and reader.live:
-            # Without a warning, a missing service would look like a job without incidents.
-            async with Tasks() as tasks:
-                tasks.start(ServiceWatcher().run(reader.bus, warn_of_missing_services))
-                await _follow(reader, show, areas)
-            return
-        for received in await reader.log(areas):
-            show(received)
-        if follow:
-            output.note("the job's broker is not running, so there will be no new events")
+    if follow and reader.live:
+        # Without a warning, a missing service would look like a job without incidents.
+        async with Tasks() as tasks:
+            tasks.start(ServiceWatcher().run(reader.bus, warn_of_missing_services))
+            await _follow(reader, show, areas)
+        return
+    for received in await reader.log(areas):
+        show(received)
+    if follow:
+        output.note("the job's broker is not running, so there will be no new events")
 
 
 async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) -> None:

@@ -9,11 +9,9 @@ from typing import Any
 from reknit._utils import output
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_count, format_duration
-from reknit.checkpoint.carried_records import CarriedRecords, StoredIncidents
-from reknit.checkpoint.storage import call_with_retries, trying_to
 from reknit.config.settings import Settings
-from reknit.deploy.broker_finder import JobNotRunning
-from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
+from reknit.deploy.history_reader import HistoryReader, open_job_or_history
+from reknit.deploy.job_reader import JobReader, read_timeline, with_heartbeats
 from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.liveness import displayed_state
 from reknit.launcher.summary import describe_bad_node
@@ -28,7 +26,6 @@ from .app import (
 _LISTED_INCIDENTS = 20
 _MIN_PHASE_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
 _WIDTH = 100
-_STORAGE_TIMEOUT = 15.0
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
@@ -36,9 +33,10 @@ _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 def dashboard(settings: Settings) -> int:
     """Print the URL of a job's dashboard.
 
-    If the run has finished, this command serves the dashboard from the event log until Ctrl-C. On a
-    terminal, the URL includes the access token, which can also control the job. In a pipe or a
-    file, it includes a token that only permits viewing, or no token in a secured cluster.
+    If the run has finished, or with --checkpoint-dir, this command serves the dashboard until
+    Ctrl-C. It then follows the control plane to other nodes. On a terminal, the URL includes the
+    access token, which can also control the job. In a pipe or a file, it includes a token that only
+    permits viewing, or no token in a secured cluster.
     """
     from reknit.launcher.dashboard import open_dashboard
 
@@ -46,16 +44,14 @@ def dashboard(settings: Settings) -> int:
 
 
 @command(JOB)
-def report(settings: Settings, *, as_json: JsonFlag = False) -> None:
+async def report(settings: Settings, *, as_json: JsonFlag = False) -> None:
     """Show a job's goodput and what its failures have cost.
 
     The goodput is the share of the wall time in which the job trained steps that it did not have to
     repeat. The report covers a running or finished job, and the earlier runs that it has resumed.
     """
-    try:
-        summary = read_job(settings, _read)
-    except JobNotRunning as error:
-        summary = _read_stored(error)
+    async with open_job_or_history(settings) as source:
+        summary = source.report() if isinstance(source, HistoryReader) else await _read(source)
     if as_json:
         output.document(summary)
     else:
@@ -76,21 +72,6 @@ async def _read(reader: JobReader) -> dict[str, Any]:
     summary = summarize(status, now)
     if replacement := displayed_state(status, liveness):
         summary["state"], _ = replacement
-    return summary
-
-
-def _read_stored(error: JobNotRunning) -> dict[str, Any]:
-    """Return the latest report that a monitor has left in the checkpoint directory."""
-
-    def read() -> dict[str, Any]:
-        records = CarriedRecords(error.checkpoint_dir, error.job, "incidents")
-        if not (keys := records.keys()):
-            raise error
-        return records.read(keys[-1], StoredIncidents).report
-
-    with trying_to(f"read the report in {error.checkpoint_dir}"):
-        summary = call_with_retries(read, error.checkpoint_dir, _STORAGE_TIMEOUT)
-    output.note(f"{error}; showing the latest report in the checkpoint directory")
     return summary
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Annotated, Any
 
@@ -9,10 +10,9 @@ from typer import Option
 
 from reknit._utils import output
 from reknit._utils.errors import UsageError
-from reknit._utils.formats import NewerFormat
 from reknit.bus.bus import Bus
-from reknit.config.home import Home, JobDirectory, RunFile
 from reknit.config.settings import Settings
+from reknit.deploy.history_reader import HistoryReader, open_job_or_history
 from reknit.deploy.job_reader import JobReader, build_status, read_broker, read_job
 from reknit.deploy.service_health import check_services
 from reknit.events import ServerHeartbeat, WorldChanged
@@ -24,6 +24,7 @@ from reknit.job.status.text import ADD_WORKERS_HINT, count_spares, describe_miss
 
 from . import status_lines
 from .app import JOB, JsonFlag, command, format_time, print_rows
+from .job_list import show_jobs
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.
@@ -31,11 +32,16 @@ _SERVICE_COLUMNS = ("name", "node", "address", "version", "pid", "health", "reas
 
 
 @command(JOB)
-def status(  # noqa: PLR0912 - One branch per view.
+def status(
     settings: Settings,
     *,
     all_jobs: Annotated[
-        bool, Option("--all", "-a", help="List all jobs in this machine's state directory.")
+        bool,
+        Option(
+            "--all",
+            "-a",
+            help="List all jobs of this machine, or of --checkpoint-dir.",
+        ),
     ] = False,
     membership: Annotated[
         bool,
@@ -97,14 +103,14 @@ def status(  # noqa: PLR0912 - One branch per view.
             hint="to watch a job, run `reknit dashboard` or `watch reknit status`",
         )
     if all_jobs:
-        _show_jobs(settings.home, as_json=as_json)
+        show_jobs(settings, as_json=as_json)
     elif history:
         _show_history(*read_job(settings, _read_membership), as_json=as_json)
     elif membership and as_json:
         changes, _ = read_job(settings, _read_membership)
         output.document(changes[-1][0] if changes else None)
     elif nodes:
-        rows, now = read_job(settings, _read_nodes)
+        rows, now = asyncio.run(_read_nodes(settings))
         print_rows(rows, "no node has joined yet", lambda row: node_row(row, now), as_json=as_json)
     elif follow:
         read_broker(settings, lambda bus, live: _follow_services(bus, live, as_json=as_json))
@@ -115,15 +121,21 @@ def status(  # noqa: PLR0912 - One branch per view.
             lambda row: {column: row[column] or "-" for column in _SERVICE_COLUMNS},
             as_json=as_json,
         )
-    else:
+    elif membership:
         job, liveness = read_job(settings, build_status)
-        summary = status_report(job, liveness, time.monotonic())
-        if as_json:
-            output.document(summary)
-        elif membership:
-            _show_members(job.world, summary)
-        else:
-            _show(summary)
+        _show_members(job.world, status_report(job, liveness, time.monotonic()))
+    elif as_json:
+        output.document(asyncio.run(_read_status(settings)))
+    else:
+        _show(asyncio.run(_read_status(settings)))
+
+
+async def _read_status(settings: Settings) -> StatusReport:
+    async with open_job_or_history(settings) as source:
+        if isinstance(source, HistoryReader):
+            return source.status()
+        job, liveness = await build_status(source)
+        return status_report(job, liveness, time.monotonic())
 
 
 def _show(summary: StatusReport) -> None:
@@ -135,44 +147,6 @@ def _show(summary: StatusReport) -> None:
         if rows:
             output.data("")
             print_rows(rows, as_json=False)
-
-
-def _show_jobs(home: Home, *, as_json: bool) -> None:
-    from .rm import format_size, size_on_disk
-
-    def describe(directory: JobDirectory) -> dict[str, Any]:
-        try:
-            record = directory.runs()
-            size = size_on_disk(directory)
-        except NewerFormat:
-            record = RunFile(job=directory.name, ended="written by a later release")
-            size = None
-        runs = [run for run in record.nodes.values() if run.launcher.alive]
-        return {
-            "job": directory.name,
-            "nodes": sorted(run.node for run in runs),
-            "ended": "" if runs else record.ended or "interrupted",
-            "script": runs[0].script if runs else "",
-            "used": directory.last_used_at,
-            "bytes": size,
-            "path": str(directory.path),
-        }
-
-    def cells(row: dict[str, Any]) -> dict[str, Any]:
-        return {
-            "job": row["job"],
-            "state on this machine": row["ended"] or f"running on {', '.join(row['nodes'])}",
-            "last used": format_time(row["used"]),
-            "size on disk": format_size(row["bytes"]),
-            "directory": row["path"],
-        }
-
-    print_rows(
-        [describe(job) for job in home.jobs()],
-        "no jobs have been run on this machine",
-        cells,
-        as_json=as_json,
-    )
 
 
 def _show_members(world: WorldChanged | None, summary: StatusReport) -> None:
@@ -247,8 +221,15 @@ def _show_history(
     output.table(("generation", "time", "status", "workers", "spares", "recovered", "reason"), rows)
 
 
-async def _read_nodes(reader: JobReader) -> tuple[list[DetailedNodeReport], float]:
+async def _read_nodes(settings: Settings) -> tuple[list[DetailedNodeReport], float]:
     """Return the nodes, and the Unix time on the broker's clock, by which quarantines expire."""
+    async with open_job_or_history(settings) as source:
+        if isinstance(source, HistoryReader):
+            return source.nodes(), source.history.written_at
+        return await _read_live_nodes(source)
+
+
+async def _read_live_nodes(reader: JobReader) -> tuple[list[DetailedNodeReport], float]:
     job, liveness = await build_status(reader)
     live = liveness.state != "absent"  # A node that may be running is `unresponsive`, not `gone`.
     if any(node.last_heartbeat is None for node in job.nodes_up):

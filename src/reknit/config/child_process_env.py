@@ -26,6 +26,7 @@ AGENT = "REKNIT_AGENT"
 AGENT_GATE = "REKNIT_AGENT_GATE"  # A pipe that is closed when the agent may read its configuration.
 WORKER = "REKNIT_WORKER"
 REDUCTION_SERVER = "REKNIT_SERVER"
+DASHBOARD = "REKNIT_DASHBOARD"
 # The names of the nodes that run the broker and that ran the previous one, if the broker can move.
 BROKER_HOST = "REKNIT_BROKER_HOST"
 PREVIOUS_BROKER_HOST = "REKNIT_PREVIOUS_BROKER_HOST"
@@ -110,6 +111,8 @@ class RunContext(NodeOptions, frozen=True, kw_only=True):
     checkpoint_dir: str = ""
     # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
     checkpoint_fault: str = ""
+    # Whether the monitor stores the last lines of each worker in the checkpoint directory.
+    has_stored_history: bool = False
     # Number of object store checkpoints to keep in the node's local cache.
     checkpoint_keep: int = 3
 
@@ -235,6 +238,17 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
         return not self.endpoint.url
 
 
+class DashboardContext(msgspec.Struct, frozen=True, kw_only=True):
+    """What the server of `reknit dashboard` shows."""
+
+    job: str
+    endpoint: Endpoint | None  # None if only the stored history is available.
+    is_live: bool  # Whether the job may be running.
+    exited_nodes: tuple[str, ...] = ()  # Those whose launchers the event log shows as running.
+    checkpoint_dir: str = ""  # Empty selects the one in the event log.
+    secrets: tuple[str, ...] = ()  # The candidates for the job's own secret.
+
+
 class ServerContext(NodeOptions, frozen=True, kw_only=True):
     """The configuration of a reduction server.
 
@@ -248,7 +262,7 @@ class ServerContext(NodeOptions, frozen=True, kw_only=True):
     host: str = "127.0.0.1"  # The address to listen on, which must be reachable from all workers.
 
 
-C = TypeVar("C", Endpoint, AgentContext, WorkerContext, ServerContext)
+C = TypeVar("C", DashboardContext, Endpoint, AgentContext, WorkerContext, ServerContext)
 
 
 def to_env(context: msgspec.Struct) -> str:

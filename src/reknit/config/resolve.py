@@ -39,18 +39,22 @@ _SERVICE_LINK = re.compile(r"\w+_(PORT=(tcp|udp|sctp)://|PORT_\d+_|SERVICE_(HOST
 
 # The file to which the monitor writes the dashboard's port.
 MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
+# The job's own secret, with which the monitor encrypts parts of the job's stored history.
+JOB_SECRET = "REKNIT_JOB_SECRET"  # noqa: S105 - a variable's name
 # Replaces the memory limit of the machine or cgroup in tests, in MiB.
 MEMORY_LIMIT = "REKNIT_MEMORY_LIMIT"
 
 # Environment variables that reknit uses internally to configure its child processes.
 INTERNAL_ENV = (
     MONITOR_PORT_FILE,
+    JOB_SECRET,
     MEMORY_LIMIT,
     "REKNIT_ENDPOINT",
     "REKNIT_AGENT",
     "REKNIT_AGENT_GATE",
     "REKNIT_WORKER",
     "REKNIT_SERVER",
+    "REKNIT_DASHBOARD",
     "REKNIT_TRACE_DIR",
     "REKNIT_TRACE_JOB",
     "REKNIT_PRELOAD_MODULES",

@@ -58,11 +58,10 @@ class JobNotRunning(ControlPlaneUnreachable):
     def __init__(self, job: str, checkpoint_dir: str, state: str) -> None:
         super().__init__(
             f"job {job!r} {state}",
-            hint=f"`reknit report --job {job} --checkpoint-dir {checkpoint_dir}` shows its "
-            "outcome; if it has not completed, its `reknit run` command resumes it",
+            hint=f"`reknit status --job {job} --checkpoint-dir {checkpoint_dir}` shows its "
+            "outcome, unless it has ended before storing any history; if it has not completed, its "
+            "`reknit run` command resumes it",
         )
-        self.job = job
-        self.checkpoint_dir = checkpoint_dir
 
 
 class _Broker(NamedTuple):

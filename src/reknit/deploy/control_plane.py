@@ -37,7 +37,7 @@ from reknit.config.child_process_env import (
 from reknit.config.home import ControlDirectory, Home, JobDirectory, ProcessId
 from reknit.config.hosts import join
 from reknit.config.node_options import NodeOptions
-from reknit.config.resolve import MONITOR_PORT_FILE, SECRET_ENV
+from reknit.config.resolve import JOB_SECRET, MONITOR_PORT_FILE, SECRET_ENV
 from reknit.config.sockets import loopback
 from reknit.config.text_files import read_text
 from reknit.security.dashboard_token import TOKEN_FILE
@@ -98,6 +98,7 @@ class ControlPlane:
         self.directory_lock = contextlib.ExitStack()  # Held while this process hosts the broker.
         self.directory = directory
         self.service_env: dict[str, str] = {}  # Further variables for the services.
+        self.job_secret = ""  # With it, a launcher's monitor encrypts the job's stored history.
         self._supervisor = supervisor
         self._notify = notify
         # Only ring mode uses the disconnect of an unresponsive client as evidence of a failure.
@@ -208,6 +209,7 @@ class ControlPlane:
                 env[JOB] = directory.name
             if name == "monitor":
                 await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
+                env[JOB_SECRET] = self.job_secret
                 env[MONITOR_PORT_FILE] = str(directory.path / DASHBOARD_PORT_FILE)
                 env["REKNIT_MONITOR_TOKEN_FILE"] = str(directory.path / TOKEN_FILE)
                 env["REKNIT_HOME"] = str(directory.home)  # The monitor reads the workers' logs.

@@ -120,7 +120,8 @@ async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator
         if names_directory and not (home.job(name).path.is_dir() or home.up.is_broker_locked):
             raise UsageError(
                 f"no job {name!r} has met through {settings.checkpoint.checkpoint_dir}",
-                hint="pass the same --job and --checkpoint-dir as to its `reknit run` commands",
+                hint="pass the same --job and --checkpoint-dir as to its `reknit run` commands, "
+                "or --nats if it has a separate control plane",
             )
 
     if not control.nats and not _is_remote_job(home, name):
@@ -214,7 +215,9 @@ def local_job_directory(home: Home, name: str, *, strict: bool) -> JobDirectory:
 
     if not jobs:
         raise UsageError(
-            "no jobs have been run on this machine", hint="start one with: reknit run script.py"
+            "no jobs have been run on this machine",
+            hint="start one with `reknit run script.py`, or select a job on other machines with "
+            "--job and --checkpoint-dir",
         )
     running = [job for job in jobs if job.is_in_use] if strict else []
     return home.job(_default_job([job.name for job in running or jobs], strict=strict))

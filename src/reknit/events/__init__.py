@@ -47,6 +47,7 @@ from .job import (
     Alert,
     Continuation,
     DrainRequested,
+    HostLoss,
     HostsListed,
     ImportsRecorded,
     IncidentsCarried,

@@ -21,6 +21,15 @@ GENERATIONS_PER_LOG = 1_000_000
 _DEFAULT_STUCK_AFTER = 120.0
 
 
+class HostLoss(Record, frozen=True):
+    """The loss of the node that ran the control plane."""
+
+    node: str
+    term: int  # The term in which the run has continued.
+    at: float  # The Unix time of the last sign of life of the node's broker.
+    seconds: float  # For how long the outage has stopped the training.
+
+
 class Continuation(Record, frozen=True):
     """Describes a run that started in an earlier event log, which is lost."""
 
@@ -38,6 +47,8 @@ class Continuation(Record, frozen=True):
     outage_seconds: float = 0.0
     # Ring mode: a divergence whose steps no rollback has undone yet.
     suspect: WorkerDiverged | None = None
+    # The latest losses up to this one. A host can be lost before its monitor has stored any.
+    host_losses: tuple[HostLoss, ...] = ()
 
 
 class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
@@ -138,6 +149,8 @@ class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     term: int | None = None
     # Whether another node can take over the control plane.
     fails_over: bool = False
+    # Whether the monitor keeps the job's history in the checkpoint directory.
+    keeps_history: bool = False
     # The first term whose stored results of `reknit.lease` this run continues. 0 if it stores none.
     first_lease_term: int = 0
     # Set if the run continues after the loss of its event log.
@@ -153,6 +166,11 @@ class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     def generation_base(self) -> int:
         """The number above which this event log assigns the run's generations."""
         return 0 if self.continuation is None else self.continuation.generation_base
+
+    @property
+    def has_stored_history(self) -> bool:
+        """Like `keeps_history`, but also right for the event logs of 0.7.0."""
+        return self.keeps_history or self.fails_over
 
     def is_lost_with_log(self, world: WorldChanged) -> bool:
         """Return whether a membership is from the earlier log, and includes the lost node."""

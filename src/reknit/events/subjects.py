@@ -136,3 +136,12 @@ def job_and_area(subject: str) -> tuple[str, str]:
     if len(tokens) < 4 or tokens[0] not in (ROOT, DATA):
         raise UsageError(f"{subject!r} is not a reknit event subject")
     return tokens[1], tokens[2]
+
+
+HISTORY_OUTPUT = "output"  # An agent sends the last lines of its workers.
+HISTORY_FLUSH = "flush"  # A launcher waits until the history is stored.
+
+
+def history_service(job: str) -> str:
+    """Return the name of the monitor's service that stores a job's history."""
+    return f"history-{job}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import time
 
 from reknit._utils import printed_tracebacks
@@ -75,6 +76,7 @@ class Console(Screen):
         self._has_shown_mode = self._has_shown_throughput = False
         self._have_workers_started = self._has_trained = self._was_save_slow = False
         self._is_eviction_deferred = False  # Its line waits for the cause of the death.
+        self._has_shown_follow_command = False
         self._awaited = self._dashboard = ""
         self._awaited_at = self._next_dashboard_check = 0.0
         self._progress: object = None
@@ -280,6 +282,10 @@ class Console(Screen):
         """Show a ring's progress, and the dashboard's address whenever it changes."""
         if self.is_quiet:
             return
+        if status.spec and status.spec.fails_over and not self._has_shown_follow_command:
+            self._has_shown_follow_command = True
+            flags = ["--job", status.job, "--checkpoint-dir", status.spec.checkpoint_dir]
+            self.notify(f"to watch from any machine, run `reknit dashboard {shlex.join(flags)}`")
         if now >= self._next_dashboard_check and (message := plane.poll_dashboard_message()):
             self._next_dashboard_check = now + _DASHBOARD_CHECK_INTERVAL
             if message.text != self._dashboard:

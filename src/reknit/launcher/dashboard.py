@@ -1,4 +1,4 @@
-"""Finds the dashboard of a running job, or serves the dashboard from the job's event log."""
+"""Finds the dashboard of a running job, or serves it from the job's event log or history."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ from reknit._utils import log, output
 from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.processes import with_parent_death_signal
-from reknit.config import child_process_env
+from reknit.config.child_process_env import DASHBOARD, DashboardContext, to_env
+from reknit.config.home import Home
 from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import Settings
 from reknit.config.sockets import loopback
 from reknit.deploy.control_plane import read_token, with_token
-from reknit.deploy.job_reader import JobReader, open_job
+from reknit.deploy.history_reader import HistoryReader, job_secrets, open_job_or_history
+from reknit.deploy.job_reader import JobReader
 from reknit.deploy.local_addresses import WILDCARDS, is_loopback
+from reknit.events import JobSubmitted
 from reknit.security.dashboard_token import view_token
 
 _STARTUP_TIMEOUT = 1800.0  # Seconds allowed for replaying the event log, which can span months.
@@ -50,20 +53,22 @@ def open_dashboard(settings: Settings) -> int:
 
 async def _find_or_serve(settings: Settings, directory: Path) -> int:
     async with contextlib.AsyncExitStack() as connection:
-        reader = await connection.enter_async_context(open_job(settings))
-        monitor = await _find_monitor(reader)
-        if monitor:
-            _print_url(*monitor, reader)
+        reader = await connection.enter_async_context(open_job_or_history(settings))
+        context = _context_of(reader, settings)
+        # A monitor's page ends with its node, whereas this command's page follows the job.
+        may_use_monitor = not await _must_follow(reader, settings)
+        if may_use_monitor and (monitor := await _find_monitor(reader)):
+            _print_url(*monitor, context)
             return 0
-        process = _serve(reader, directory)
+        process = _serve(context, settings.home, directory)
         port = await _wait_for_port(process, directory / "port")
         stopped = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-        _print_url(f"http://{join(loopback(), port)}", directory / "token", reader)
+        _print_url(f"http://{join(loopback(), port)}", directory / "token", context)
         # A temporary broker holds the job's lock, whereas a live reader must stay open to direct
         # the server to the next broker.
-        if not reader.live:
+        if isinstance(reader, JobReader) and not reader.live:
             await connection.aclose()
             output.note("the page is a fixed copy; if the job runs again, repeat this command")
         output.note("serving the dashboard; press Ctrl-C to stop")
@@ -75,9 +80,40 @@ async def _find_or_serve(settings: Settings, directory: Path) -> int:
         return 1 if process.returncode else 0
 
 
-async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:
+def _context_of(reader: JobReader | HistoryReader, settings: Settings) -> DashboardContext:
+    if isinstance(reader, HistoryReader):
+        reader.status()  # This raises if the history is too old for a dashboard.
+        return DashboardContext(
+            job=reader.job,
+            endpoint=None,
+            is_live=reader.is_alive,
+            checkpoint_dir=reader.checkpoint_dir,
+            secrets=tuple(reader.secrets),
+        )
+    directory = settings.checkpoint.checkpoint_dir
+    launchers = reader.directory.launchers()
+    return DashboardContext(
+        job=reader.job,
+        endpoint=reader.endpoint,
+        is_live=reader.live,
+        # The event log does not show which of the local launchers have exited.
+        exited_nodes=tuple(node for node, running in launchers.items() if not running),
+        checkpoint_dir=directory if settings.is_from_flag("checkpoint_dir") else "",
+        secrets=tuple(job_secrets(settings, reader.directory)),
+    )
+
+
+async def _must_follow(reader: JobReader | HistoryReader, settings: Settings) -> bool:
+    """Return whether the command names the directory of a job whose control plane can move."""
+    if isinstance(reader, HistoryReader) or not settings.is_from_flag("checkpoint_dir"):
+        return False
+    latest = await reader.bus.last(reader.job, JobSubmitted)
+    return bool(latest and isinstance(latest.event, JobSubmitted) and latest.event.fails_over)
+
+
+async def _find_monitor(reader: JobReader | HistoryReader) -> tuple[str, Path] | None:
     """Return the address and token file of a reachable monitor service that knows the job."""
-    if not reader.live:
+    if isinstance(reader, HistoryReader) or not reader.live:
         return None
     try:
         reply = json.loads(await reader.bus.request("monitor", "ping", timeout=_MONITOR_TIMEOUT))
@@ -111,26 +147,15 @@ def _probe(url: str, token: str) -> None:
         response.read()
 
 
-def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
+def _serve(context: DashboardContext, home: Home, directory: Path) -> subprocess.Popen[bytes]:
     env = {
-        child_process_env.ENDPOINT: child_process_env.to_env(reader.endpoint),
-        "REKNIT_HOME": str(reader.directory.home),
+        DASHBOARD: to_env(context),
+        "REKNIT_HOME": str(home.root),
         MONITOR_PORT_FILE: str(directory / "port"),
         "REKNIT_MONITOR_TOKEN_FILE": str(directory / "token"),
         log.LEVEL: "warning",  # The server would also print its URL, which lacks the token.
     }
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "reknit.services.monitor.dashboard.standalone",
-        reader.job,
-    ]
-    if reader.live:
-        command.append("--live")
-    else:
-        # The event log does not show which of the local launchers have exited.
-        command += [node for node, running in reader.directory.launchers().items() if not running]
+    command = [sys.executable, "-P", "-m", "reknit.services.monitor.dashboard.standalone"]
     return subprocess.Popen(
         with_parent_death_signal(command),
         env=os.environ | env,
@@ -159,12 +184,13 @@ async def _wait_for_port(process: subprocess.Popen[bytes], file: Path) -> int:
     raise ControlPlaneUnreachable("failed to start the dashboard: its server exited or timed out")
 
 
-def _print_url(address: str, token_file: Path, reader: JobReader) -> None:
-    url = f"{address}/?{urlencode({'job': reader.job})}"
+def _print_url(address: str, token_file: Path, context: DashboardContext) -> None:
+    url = f"{address}/?{urlencode({'job': context.job})}"
     token = read_token(token_file)
     if not output.is_terminal(sys.stdout):
         output.note(
             f"the token that controls the job is printed only on a terminal; it is in {token_file}"
         )
-        token = view_token(token) if token and not reader.endpoint.key else None
+        is_secured = context.endpoint and context.endpoint.key
+        token = view_token(token) if token and not is_secured else None
     output.data(with_token(url, token))

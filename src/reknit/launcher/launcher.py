@@ -67,7 +67,7 @@ from reknit.telemetry import configuration_warning
 from . import summary
 from .console import Console
 from .host_list_watcher import HostListWatcher, read
-from .last_alert import wait_for_failure_alert
+from .monitor_exit import wait_for_monitor
 from .outcome import (
     FINISH_TIMEOUT,
     SUCCESSION_REQUEST,
@@ -128,6 +128,7 @@ class Launcher:
             console.notify,
             restart_mode_only=launch.spec.mode != "ring",
         )
+        self._plane.job_secret = launch.secret
         self._failover: Failover | None = None
         if launch.rendezvous and launch.rendezvous.checkpoint_dir:
             role = dataclasses.replace(launch.rendezvous, node=launch.node)
@@ -517,8 +518,9 @@ class Launcher:
 
     async def _shut_down(self) -> None:
         """Stop all processes and release the locks. Any earlier phase may have been skipped."""
-        if self.run and self._supervisor.was_started("monitor") and not self._stop.is_forced:
-            await wait_for_failure_alert(self.run.status)
+        has_monitor = self._supervisor.was_started("monitor") and not self._is_displaced
+        if self.run and has_monitor and not self._stop.is_forced:
+            await wait_for_monitor(self.run.bus, self.run.status, self._console.warn)
         await self._tasks.stop()
         if run := self.run:
             await run.tasks.stop()

@@ -131,6 +131,8 @@ def build_launch_spec(
         spec,
         repetition=0 if has_slurm_claim else repetition,
         fails_over=bool(rendezvous and rendezvous.checkpoint_dir),
+        # A separate control plane outlives the job's machines, and has the history itself.
+        keeps_history=bool(settings.checkpoint.checkpoint_dir) and not external_broker,
         script_digest=script.digest() if has_met_in_directory else "",
     )
     identity = settings.job.run_id
@@ -435,6 +437,7 @@ def agent_context(
         gossip=run.gossip,
         checkpoint_dir=run.checkpoint_dir,
         checkpoint_fault=run.checkpoint_fault,
+        has_stored_history=run.has_stored_history,
         checkpoint_keep=run.checkpoint_keep,
         resume=run.resume,
         explicit_resume=run.explicit_resume,

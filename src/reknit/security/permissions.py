@@ -9,7 +9,15 @@ from __future__ import annotations
 
 from typing import Literal
 
-from reknit.events.subjects import DATA, LIVE, ROOT, heartbeat_subject, root_of, service_subject
+from reknit.events.subjects import (
+    DATA,
+    LIVE,
+    ROOT,
+    heartbeat_subject,
+    history_service,
+    root_of,
+    service_subject,
+)
 
 BrokerRole = Literal["system", "service", "worker", "reader", "agent"]
 
@@ -114,6 +122,6 @@ def permissions(role: BrokerRole, job: str) -> tuple[list[str], list[str]]:
     if role == "agent":
         # Launchers, reduction servers and commands with a node's credentials also have this role.
         agents = [service_subject(f"{name}-{job}", "*") for name in ("agent", "output")]
-        publish += [*agents, _ALL_INBOXES]
+        publish += [*agents, service_subject(history_service(job), "*"), _ALL_INBOXES]
         subscribe += [*agents, launchers]
     return publish, subscribe

@@ -102,8 +102,8 @@ def test_commands_follow_a_takeover(sandbox: Sandbox) -> None:
     on_lost_node = machines.on_node("a", "status", "--nodes", "--json")
     assert on_lost_node.wait() == 0, on_lost_node.shown
     second.until("taking over the control plane")
-    # The alert about the lost node degrades the job.
-    until(lambda: state_of(machines.on_node("a", "status", "--json")) == "degraded", "the takeover")
+    machines.on_node("a", "alerts", "--follow").until("node-lost")
+    until(lambda: state_of(machines.on_node("a", "status", "--json")) == "running", "the takeover")
     until(lambda: "127.0.0.3" in peers_of_children(dashboard), "the dashboard's reconnection")
     dashboard.signal(signal.SIGTERM)
     assert dashboard.wait() == 0, dashboard.shown
@@ -127,8 +127,13 @@ def test_job_with_an_endpoint_is_found_with_its_secret(sandbox: Sandbox) -> None
     launcher = machines.launch(
         "a", "127.0.0.1", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"
     )
-    assert_fails(machines.elsewhere("status", secret=""), 2, "lacks its secret")
-    assert_fails(machines.elsewhere("status", secret=SECRET[::-1]), 77, "rejected the secret")
+    assert_fails(machines.elsewhere("stop", secret=""), 2, "lacks its secret")
+    assert_fails(machines.elsewhere("stop", secret=SECRET[::-1]), 77, "rejected the secret")
+    until(lambda: machines.elsewhere("status", secret="").wait() == 0, "the stored history")
+    for secret, problem in (("", "has no secret"), (SECRET[::-1], "with another secret")):
+        status = machines.elsewhere("status", "--json", secret=secret)
+        assert state_of(status) in ("starting", "running")
+        assert problem in status.shown
 
     file = sandbox.script("secret", SECRET)
     stop = machines.elsewhere("stop", f"--secret-file={file}", secret="")

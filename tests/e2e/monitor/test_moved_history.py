@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import signal
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from harness.checkpoints import carried_files, readable_checkpoints, stored_incidents
-from harness.job import Job
 from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Sandbox
+from harness.spot_job import SpotJob
 from support.servers.collector import collector
 from support.servers.webhook_receiver import receiving
 
@@ -69,40 +67,6 @@ print("results", first.results() + second.results())
 """
 
 
-class SpotJob(Job):
-    """Nodes with their own disks and loopback addresses, which share only the checkpoints."""
-
-    def __init__(self, sandbox: Sandbox, *command: str | Path) -> None:
-        super().__init__(sandbox, "j")
-        self.root = sandbox.directory / "shared"
-        self.variables["REKNIT_SECRET"] = "5f0c7d1e9a3b48c6b2e1d4f7a8c90b36"
-        self._command = command
-
-    def home(self, node: str) -> Path:
-        return self.sandbox.directory / f"home-{node}"
-
-    def add(self, node: str, *more_flags: str) -> None:
-        address = f"127.0.0.{2 + len(self.launchers)}"
-        flags = ["--nnodes=1:2", "--nproc-per-node=1", "--checkpoint-dir=shared", *more_flags]
-        self.launch(
-            *flags, "--local-addr", address, *self._command, node=node, variables={"NODE": node}
-        )
-
-    def read(self, node: str, *args: str) -> Any:
-        command = self.start_command(node, *args, "--job=j", "--json")
-        assert command.wait() == 0, command.shown
-        return json.loads("\n".join(command.out))
-
-    def wait_for_file(self, name: str) -> None:
-        self.wait_for((self.sandbox.directory / name).exists, name)
-
-    def stored(self, kind: str) -> bytes:
-        return b"".join(carried_files(self.root, "j", kind).values())
-
-    def describe(self) -> str:
-        return "\n".join(command.shown for command in self.launchers.values())
-
-
 @pytest.mark.parametrize("mode", ["ring", "restart"])
 def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str) -> None:
     traces = sandbox.cleanup.enter_context(collector())
@@ -129,7 +93,7 @@ def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str
     job.add("b")
     job.wait_for_file("trains-b")
     sandbox.open("raise")
-    job.wait_for(lambda: b"ValueError" in job.stored("incidents"), "the stored failure")
+    job.wait_for(lambda: "ValueError" in stored_incidents(job.root, "j"), "the stored failure")
     (sandbox.directory / "trains-b").unlink()
     job.wait_for_file("trains-b")
     wait_for_checkpoints()

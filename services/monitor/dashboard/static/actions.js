@@ -1,7 +1,7 @@
 // The actions that a user can request for the job. Each needs a confirmation and the access token.
 
 import { $, count, make, number, setText, syncChildren, withCode } from "./elements.js";
-import { job, on } from "./job_state.js";
+import { canAct, job, on } from "./job_state.js";
 import { fetchWithToken, saveToken, tokenOf } from "./token.js";
 
 const NOTICE_DURATION = 10000; // Milliseconds.
@@ -85,7 +85,7 @@ export function drain(target) {
 function scale() {
   const now = (job.world?.members ?? []).length - (job.world?.spares ?? 0);
   request({ action: "scale" }, `Scale ${job.job}`, [
-    make("p", {}, `The job has ${count(now, "worker")}${job.slots ? `, and can use at most ${job.slots} (one per slot)` : ""}. In restart mode, scaling restarts all ranks.`),
+    make("p", {}, `The job has ${count(now, "worker")}${job.slots ? `, and can use at most ${job.slots} (one per slot)` : ""}.${job.mode === "ring" ? "" : " Scaling restarts all ranks."}`),
     make("label", {}, "Number of workers, excluding spares", make("input", { type: "number", name: "workers", min: 1, max: job.slots || null, value: now || 1, required: "" })),
   ], "Scale");
 }
@@ -103,5 +103,5 @@ function stop() {
 }
 
 const BUTTONS = [["Checkpoint", checkpoint], ["Scale", scale], ["Stop", stop, "danger"]];
-on(["live"], () => syncChildren($("actions"), job.live ? BUTTONS : [], ([label]) => label, () => "", ([label, click, style]) =>
+on(["live", "is_disconnected", "stored_at"], () => syncChildren($("actions"), canAct() ? BUTTONS : [], ([label]) => label, () => "", ([label, click, style]) =>
   make("button", { type: "button", class: style, click }, label)));

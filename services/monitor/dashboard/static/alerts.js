@@ -33,9 +33,11 @@ function checkpoints() {
 function ledger() {
   const { progress: { committed = 0, computed_again: recomputed = 0 } = {}, compared = 0 } = job;
   const verified = compared ? `, ${count(compared, "slot")} verified by redundant computation` : "";
-  setText($("ledger"), committed ? `${count(committed, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. To check the ledger, run reknit ledger verify.` : "");
+  const first = job.first_recorded_step;
+  const rest = first ? `The ledger lacks the first ${count(first, "step")}, because it has started again with a new broker.` : "To check the ledger, run reknit ledger verify.";
+  setText($("ledger"), first === undefined ? "" : `${count(committed - first, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. ${rest}`);
 }
 
 on(["alerts", "services", "state"], alerts);
 on(["checkpoints", "checkpoint", "live"], checkpoints);
-on(["progress", "compared"], ledger);
+on(["progress", "compared", "first_recorded_step"], ledger);

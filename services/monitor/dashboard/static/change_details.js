@@ -1,6 +1,6 @@
 // The details of one membership change: its reason, its workers and the duration of the recovery.
 
-import { $, clock, make, seconds } from "./elements.js";
+import { $, clock, generation as nameOf, make, seconds, withCode } from "./elements.js";
 import { job, on } from "./job_state.js";
 
 let selected = null, siblings = [];
@@ -39,9 +39,9 @@ function render() {
   const trace = change.trace && job.mode === "ring" ? `, trace ${change.trace.slice(0, 8)}` : "";
   const focus = panel.contains(document.activeElement) && document.activeElement.textContent;
   panel.replaceChildren(
-    make("h3", {}, make("span", {}, change.reason || "first generation"),
+    make("h3", {}, make("span", {}, ...withCode(change.reason || "first generation")),
       make("span", {}, navButton("previous", at - 1), navButton("next", at + 1), make("button", { type: "button", click: closeAndRefocus }, "close"))),
-    make("p", { class: "soft" }, `${clock(change.time)}${step}, generation ${generation}${after}${trace}`),
+    make("p", { class: "soft" }, `${clock(change.time)}${step}, ${nameOf(change.generation)}${after}${trace}`),
     ...["removed", "added"].filter(key => change[key]).map(key => make("p", {}, `${key}: ${change[key]}`)));
   if (focus) [...panel.querySelectorAll("button")].find(button => button.textContent === focus)?.focus();
 }

@@ -72,8 +72,9 @@ function more(old, added) {
   return merged;
 }
 
-on(["latest", "run", "job"], () => {
-  const key = `${job.job} ${job.run}`, other = key !== run;
+// The curves are replaced when the stored history is added to those of a new event log, or takes their place.
+on(["latest", "run", "job", "training_started", "stored_at"], () => {
+  const key = `${job.job} ${job.run} ${job.training_started} ${Boolean(job.stored_at)}`, other = key !== run;
   if (other) [run, range] = [key, null];
   if (other) for (const name of SPEEDS) curves[name] = none(); // Never append to the series of a different run.
   if (!range) requestLoad(other ? "all" : "more");

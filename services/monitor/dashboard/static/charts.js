@@ -5,6 +5,8 @@ import { clock, make, number, setText, short } from "./elements.js";
 
 const color = name => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 const all = new Set();
+const AXIS_WIDTH = 62; // Charts above each other must have the same one.
+const axisWidth = labels => Math.max(AXIS_WIDTH, ...(labels ?? []).map(label => 8 * label.length + 12));
 const INTEGER_STEPS = [0, 1, 2, 3, 4, 5].flatMap(power => [1, 2, 5].map(step => step * 10 ** power));
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => all.forEach(chart => chart.plot?.redraw(false)));
 const sizes = new ResizeObserver(entries => entries.forEach(entry => entry.target.chart.resize()));
@@ -86,7 +88,7 @@ export class Chart {
       axes: [
         { ...axisStyle, show: axis, size: 26, space: 78, grid: { show: false }, values: x === "time" ? times : (_u, values) => values.map(v => number(v)) },
         {
-          ...axisStyle, size: 62, space: height < 110 ? 18 : 30, grid: { stroke: () => color("line"), width: 1 }, incrs: integer ? INTEGER_STEPS : undefined,
+          ...axisStyle, size: (_u, labels) => this.options.over ? AXIS_WIDTH : axisWidth(labels), space: height < 110 ? 18 : 30, grid: { stroke: () => color("line"), width: 1 }, incrs: integer ? INTEGER_STEPS : undefined,
           values: (_u, values) => values.map(v => v === null ? "" : format(v)),
         },
       ],

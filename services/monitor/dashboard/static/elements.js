@@ -34,6 +34,12 @@ export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+/** Like `setText`, but show each part between backticks as code. */
+export function setMessage(element, text) {
+  if (element.message !== text) element.replaceChildren(...withCode(text).filter(Boolean));
+  element.message = text;
+}
+
 /**
  * Update the children of `parent` to match `items`. Unchanged children are reused, so they keep the focus.
  * `key(item)` identifies an item, and `build(item)` creates its element, again whenever `signatureOf(item)` changes.
@@ -69,6 +75,7 @@ export function table(element, columns, items, key) {
     element.append(make("thead", {}, make("tr", {}, ...columns.map(([head, , kind]) => make(head ? "th" : "td", { scope: head ? "col" : null, class: kind }, head)))),
       make("tbody"));
   }
+  const focusedRow = element.contains(document.activeElement) && document.activeElement.closest("tr");
   syncChildren(element.tBodies[0], items, key, () => "", () => make("tr"));
   // Update cell by cell, because replacing a button along with its row would lose a click in progress.
   for (const item of items) syncChildren(element.tBodies[0].kept.get(key(item)).element,
@@ -78,6 +85,9 @@ export function table(element, columns, items, key) {
       const [content, style] = Array.isArray(cell) ? cell : [cell];
       return make("td", { class: [kind, style].filter(Boolean).join(" ") || null, "data-label": columns[i][0] || null }, content ?? "");
     });
+  if (!focusedRow || element.contains(document.activeElement)) return;
+  element.tabIndex = -1; // The focused button or its row is gone, as after a drain.
+  ((focusedRow.isConnected && focusedRow.querySelector("button")) || element).focus({ preventScroll: true });
 }
 
 const isValid = value => value !== null && value !== undefined && Number.isFinite(value);
@@ -110,6 +120,12 @@ export function bytes(value) {
 }
 
 export const count = (value, word) => `${number(value)} ${word}${value === 1 ? "" : "s"}`;
+
+const GENERATIONS_PER_LOG = 1e6; // Each takeover starts a new event log.
+export function generation(value) {
+  const takeovers = Math.floor(value / GENERATIONS_PER_LOG);
+  return `generation ${value % GENERATIONS_PER_LOG}${takeovers ? ` after takeover ${takeovers}` : ""}`;
+}
 
 export function clock(time, from = Date.now() / 1000) {
   if (!time) return "";

@@ -11,6 +11,9 @@ let controller = null, changed = new Set(), frameRequest = 0, receivedAt = 0, re
 /** Return whether the job is known to be running, so that its speeds describe the present. */
 export const isCurrent = () => Boolean(job.live) && job.state !== "unknown";
 
+/** Return whether a request for an action can reach the job. */
+export const canAct = () => Boolean(job.live) && !job.is_disconnected && !job.stored_at;
+
 /** Call `draw` whenever one of these top-level fields of the job changes. */
 export function on(parts, draw) {
   subscribers.push({ parts, draw });
@@ -57,13 +60,14 @@ function update(type, data) {
   if (type === "whole") for (const part of Object.keys(job)) { delete job[part]; changed.add(part); }
   merge(job, data);
   for (const part of Object.keys(data)) changed.add(part);
+  document.title = job.state ? `${job.job}: ${job.state} · reknit` : "reknit"; // A hidden tab shows it without rendering.
   scheduleRender();
 }
 
 /** Replace everything that describes the present, because no updates arrive. The next snapshot restores it. */
 function markUnknown() {
-  const unknown = Object.keys(job.jobs ?? {}).map(name => [name, "unknown"]);
-  update("patch", { jobs: Object.fromEntries(unknown) });
+  const unknown = Object.keys(job.jobs ?? {}).filter(name => name !== job.job || !job.outcome).map(name => [name, "unknown"]);
+  update("patch", { jobs: Object.fromEntries(unknown), is_disconnected: true });
   if (!job.live) return;
   update("patch", { state: "unknown", reason: "", services: null, runs: job.run ? { [job.run]: { outcome: "unknown" } } : {} });
 }

@@ -7,15 +7,18 @@ import "./ring.js";
 import "./timeline.js";
 import "./workers.js";
 import { fetchOrPrompt } from "./actions.js";
-import { $, bytes, syncChildren, make, number, setText, seconds, short } from "./elements.js";
+import { $, clock, syncChildren, make, number, setMessage, setText, seconds, short } from "./elements.js";
 import { job, connect, isCurrent, on } from "./job_state.js";
 
 function header() {
   const { state, reason } = job;
   $("state").dataset.state = state ?? "";
-  setText($("state"), state ? state + (reason ? `: ${reason}` : "") : job.job ? "unknown" : "no job yet");
+  setMessage($("state"), state ? state + (reason ? `: ${reason}` : "") : job.job ? "unknown" : "no job yet");
   $("copy").hidden = !job.is_copy;
-  document.title = state ? `${job.job}: ${state} · reknit` : "reknit";
+  $("stored").hidden = !job.stored_at;
+  const source = job.outcome ? "The job has ended, and this is its stored history." :
+    `This is the history that the job stored at ${clock(job.stored_at)}. The page follows its updates, and cannot control the job.`;
+  setText($("stored"), job.gaps ? `${source} Note that ${job.gaps}.` : source);
 }
 
 function services() {
@@ -68,10 +71,18 @@ function stats() {
   $("progress").hidden = !steps && !leases.length;
 }
 
+/** Explain why no updates arrive, and where the job can be seen instead. */
+function describeLoss() {
+  const command = `\`${job.command}\``;
+  if (job.outcome) return `The job has ended.${job.command ? ` To see its history, run ${command}.` : ""}`;
+  if (!job.can_move) return "The monitor is not responding. Reconnecting; the data shown may be outdated.";
+  return `The monitor is not responding, so the data shown may be outdated. The job may have moved to another node. To follow it from any machine, set REKNIT_SECRET and run ${command}.`;
+}
+
 async function connection(state) {
-  setText($("connection"), {
+  setMessage($("connection"), {
     connected: "",
-    lost: "The monitor is not responding. Reconnecting; the data shown may be outdated.",
+    lost: describeLoss(),
     missing: `The monitor knows no job named "${job.job}". Check the address, or remove its ?job= to see the latest job.`,
     unauthorized: "The access token is required. Reload the page to enter it.",
   }[state]);
@@ -84,7 +95,7 @@ $("jobs").addEventListener("change", event => {
   history.replaceState(null, "", `?${new URLSearchParams({ job: event.target.value })}`);
   connect(event.target.value, connection);
 });
-on(["state", "reason", "job", "is_copy"], header);
+on(["state", "reason", "job", "is_copy", "stored_at", "gaps"], header);
 on(["mode"], () => { document.body.dataset.mode = job.mode ?? ""; }); // style.css hides the panels of the other mode.
 on(["services"], services);
 on(["jobs", "job"], jobs);

@@ -32,6 +32,7 @@ function close() {
 /** Fill `lines` from `url` for as long as the panel contains that element. */
 async function read(url, lines, problem) {
   try {
+    if (job.is_disconnected && job.outcome) return setText(problem, "The job has ended, and its monitor has exited.");
     const response = await fetchOrPrompt(url);
     if (!response) return setText(problem, "Worker output requires the access token. Open the output again to enter it.");
     const text = await response.text();
@@ -41,7 +42,7 @@ async function read(url, lines, problem) {
     if (atEnd) lines.scrollTop = lines.scrollHeight;
     setText(problem, "");
   } catch (error) {
-    setText(problem, `Failed to read the output (${error.message}). Retrying.`);
+    if (!job.outcome || !(error instanceof TypeError)) setText(problem, `Failed to read the output (${error.message}). Retrying.`);
   }
   if (lines.isConnected && !job.is_copy) timer = setTimeout(() => read(url, lines, problem), POLL_INTERVAL);
 }

@@ -10,7 +10,7 @@ const MAX_ROWS = 5;
 const VERDICT_CLASSES = { verified: "good", differs: "lost", nondeterministic: "warn" };
 const UNKNOWN = ["unknown", "soft"];
 let report = null; // See docs/reference/report.md for the fields.
-let outdated = false, busy = false, all = false;
+let outdated = false, busy = false, all = false, isHurried = false, timer = 0;
 
 const percent = share => `${number(100 * share, 1)}%`;
 
@@ -25,23 +25,40 @@ function duration(value) {
 
 /** Request the report if it is outdated and the page is visible. The report of a running job is always outdated. */
 async function refresh() {
-  if (busy || !outdated || document.hidden || !job.job) return;
-  [busy, outdated] = [true, job.live];
+  if (busy || timer || !outdated || document.hidden || !job.job || job.report) return;
+  [busy, outdated, isHurried] = [true, job.live, false];
   const started = performance.now();
   let pause = POLL_INTERVAL;
   try {
-    report = await fetchJson("report");
+    const fetched = await fetchJson("report");
+    report = job.report ?? fetched;
     pause = Math.max(pause, (performance.now() - started) / MAX_BUSY_FRACTION);
     pause = Math.min(pause, MAX_POLL_INTERVAL);
   } catch (error) {
     console.warn("failed to load the report:", error);
     outdated = true;
   }
-  setTimeout(() => { busy = false; refresh(); }, pause);
+  busy = false;
+  refreshAfter(isHurried ? POLL_INTERVAL : pause);
   render();
 }
 
+function refreshAfter(pause) {
+  clearTimeout(timer);
+  timer = setTimeout(() => { timer = 0; refresh(); }, pause);
+}
+
+/** End a long pause early, because an incident has started or ended. */
+function hurry() {
+  if (timer && !isHurried) refreshAfter(POLL_INTERVAL);
+  isHurried = true;
+}
+
+/** Without `reknit.State`, the repeated steps are unknown, and add to the lost time. */
+const lostTime = value => (report.goodput_is_upper_bound ? "at least " : "") + duration(value);
+
 function render() {
+  report = job.report ?? report; // The snapshot has it if it can no longer be requested.
   $("report").hidden = !report || report.job !== job.job || report.started === null;
   if ($("report").hidden) return;
   goodput();
@@ -90,8 +107,8 @@ function incidents() {
     ["incident", one => `#${one.number} ${one.kind}`],
     ["time", one => clock(one.started)],
     ["node", one => one.node],
-    ["cause", one => one.cause || UNKNOWN, "cause"],
-    ["lost time", one => one.ongoing ? [`${duration(one.seconds)} so far`, "warn"] : duration(one.seconds), "number"],
+    ["cause", one => one.cause ? make("span", {}, ...withCode(one.cause)) : UNKNOWN, "cause"],
+    ["lost time", one => one.ongoing ? [`${lostTime(one.seconds)} so far`, "warn"] : lostTime(one.seconds), "number"],
     ["", bar, "phases"],
     ["repeated steps", one => one.repeated_steps === null ? UNKNOWN : number(one.repeated_steps), "number"],
     ["resume", one => one.resume ? [one.resume, VERDICT_CLASSES[one.resume]] : UNKNOWN, "restart-only"],
@@ -107,11 +124,12 @@ function failingNodes() {
   table($("failing-nodes"), [
     ["node", one => one.node],
     ["failures", one => number(one.failures), "number"],
-    ["lost time", one => duration(one.seconds), "number"],
+    ["lost time", one => lostTime(one.seconds), "number"],
   ], all ? report.nodes : report.nodes.slice(0, MAX_ROWS), one => one.node);
 }
 
 $("more-incidents").firstElementChild.addEventListener("click", () => { all = !all; render(); });
 document.addEventListener("visibilitychange", refresh);
-on(["job"], render);
-on(["job", "run", "state", "live", "latest"], () => { outdated = true; refresh(); });
+on(["job", "report"], render);
+on(["state", "worlds"], hurry);
+on(["job", "run", "state", "live", "latest", "report"], () => { outdated = true; refresh(); });

@@ -1,6 +1,6 @@
 // The ring diagram. A small ring shows the number of slots of each worker, and a large one shows its time per slot.
 
-import { $, count, draw, make, number, setText, seconds, set } from "./elements.js";
+import { $, count, draw, generation, make, number, setText, seconds, set } from "./elements.js";
 import { job, on } from "./job_state.js";
 
 const MAX_LABELED = 16; // Rings with more workers are drawn as unlabeled spokes.
@@ -35,7 +35,7 @@ function ring() {
   const names = job.world?.members ?? [], workers = names.map(name => job.workers?.[name] ?? { state: "starting" });
   const { world = {}, live } = job, spares = world.spares ?? 0;
   const headcount = names.length ? count(names.length - spares, "worker") + (spares ? ` and ${count(spares, "spare")}` : "") : "";
-  const caption = job.state === "unknown" ? "state unknown" : !live ? "not running" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? `generation ${world.generation}` : "waiting for workers";
+  const caption = job.state === "unknown" ? "state unknown" : !live ? "not running" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? generation(world.generation) : "waiting for workers";
   const signature = JSON.stringify([names, workers.map((w, i) => [statusOf(w, names[i]), w.phase, w.slots, w.compute_seconds, noteOf(w)]), caption, headcount]);
   if (signature === drawn) return;
   drawn = signature;

@@ -12,7 +12,7 @@ const RANGES = [["10 min", 600], ["1 h", 3600], ["1 day", 86400], ["all", 0]];
 const COLORS = { lost: "lost", paused: "lost", joined: "joined", started: "joined" };
 const LABELS = {
   waiting: "waiting for workers", lost: "worker lost", paused: "paused", joined: "worker joined", started: "started",
-  left: "worker left", rebuilt: "ring rebuilt", finished: "finished",
+  left: "worker left", rebuilt: "ring rebuilt", finished: "finished", moved: "takeover",
 };
 let chosen = 0;
 
@@ -67,10 +67,10 @@ function groups() {
   const plot = charts.workers.plot, found = [], lastInRow = [];
   if (!plot) return found;
   const [from, to] = visibleRange(), edge = plot.bbox.left / devicePixelRatio;
-  for (const [generation, change] of Object.entries(job.worlds ?? {})) {
+  for (const [generation, change] of Object.entries(job.worlds ?? {}).sort(([, a], [, b]) => a.time - b.time)) {
     if (change.time < from - 1 || change.time > to + 1) continue;
     const x = edge + Math.min(Math.max(plot.valToPos(change.time, "x"), 0), plot.bbox.width / devicePixelRatio);
-    const entry = { generation, ...change };
+    const entry = { ...change, generation };
     const free = lastInRow.findIndex(group => x - group.x >= MIN_SPACING), row = free < 0 ? lastInRow.length : free;
     if (row >= MAX_ROWS) found.at(-1).changes.push(entry);
     else found.push(lastInRow[row] = { x, row, changes: [entry] });
@@ -78,7 +78,7 @@ function groups() {
   return found;
 }
 
-const mostSevere = changes => ["lost", "paused", "rebuilt", "joined", "left", "finished", "started", "waiting"].find(kind => changes.some(c => c.kind === kind));
+const mostSevere = changes => ["lost", "paused", "moved", "rebuilt", "joined", "left", "finished", "started", "waiting"].find(kind => changes.some(c => c.kind === kind));
 
 function marks() {
   const visible = groups();

@@ -1,8 +1,8 @@
 // The tables of workers, nodes and reduction servers. Unhealthy workers are listed first, and long tables are truncated.
 
 import { drain } from "./actions.js";
-import { $, bytes, make, number, setText, seconds, short, table } from "./elements.js";
-import { isCurrent, job, on } from "./job_state.js";
+import { $, bytes, make, number, setText, seconds, short, table, withCode } from "./elements.js";
+import { canAct, isCurrent, job, on } from "./job_state.js";
 import { output } from "./output.js";
 import { isUnhealthy, noteOf, stateOf, statusOf } from "./ring.js";
 
@@ -20,7 +20,7 @@ const button = (name, label, click) => make("button", { type: "button", "data-ac
 
 function workers() {
   const matches = searchFilter(), place = new Map((job.world?.members ?? []).map((name, i) => [name, i]));
-  const weight = ([name, w]) => (isUnhealthy(w) ? 0 : statusOf(w, name) === "active" ? 2 : 1) * 1e6 + (place.get(name) ?? 1e5);
+  const weight = ([name, w]) => (w.is_earlier || (w.state === "finished" && !place.has(name)) ? 3 : isUnhealthy(w) ? 0 : statusOf(w, name) === "active" ? 2 : 1) * 1e6 + (place.get(name) ?? 1e5);
   const rows = Object.entries(job.workers ?? {})
     .filter(([name, w]) => matches(`${name} ${w.node ?? ""} ${w.state}`))
     .sort((a, b) => weight(a) - weight(b) || inOrder(a[0], b[0]));
@@ -28,13 +28,13 @@ function workers() {
   table($("workers"), [
     ["worker", ([name]) => name],
     ["node", ([, w]) => w.node],
-    ["state", ([, w]) => [w.stuck || stateOf(w) + (w.phase && isCurrent() && job.mode === "ring" ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
+    ["state", ([, w]) => [w.stuck || stateOf(w) + (w.phase && isCurrent() && job.mode === "ring" ? `, ${w.phase}${w.in_phase ? ` for ${seconds(w.in_phase)}` : ""}` : ""), isUnhealthy(w) ? "lost" : null]],
     ["slots", ([, w]) => number(w.slots), "number ring-only"],
     ["time per slot", ([, w]) => seconds(w.compute_seconds), "number ring-only"],
     ["memory", ([, w]) => bytes(w.rss), "number"],
-    ["", ([, w]) => w.silent ? [`no heartbeat for ${seconds(w.silent)}`, "warn"] : [noteOf(w), "soft"]],
+    ["", ([, w]) => w.silent ? [`no heartbeat for ${seconds(w.silent)}`, "warn"] : [make("span", {}, ...withCode(noteOf(w))), "soft"]],
     ["", ([name, w]) => make("span", {}, button("output", `output of ${name}`, () => output(name)),
-      job.live && place.has(name) && w.state !== "leaving" && button("drain", `drain ${name}`, () => drain(name))), "number"],
+      canAct() && place.has(name) && w.state !== "leaving" && button("drain", `drain ${name}`, () => drain(name))), "number"],
   ], shown, ([name]) => name);
   const rest = rows.length - shown.length;
   const more = $("more-workers");
@@ -58,7 +58,7 @@ function nodes() {
     ["free memory", ([, n]) => bytes(n.memory_free), "number"],
     ["restarts", ([, n]) => n.restarts ? number(n.restarts) : "", "number"],
     ["", ([, n]) => [Object.entries(n.labels ?? {}).map(pair => pair.join("=")).join(", "), "soft"]],
-    ["", ([name, n]) => job.live && n.up && button("drain", `drain node ${name}`, () => drain(name)) || "", "number"],
+    ["", ([name, n]) => canAct() && n.up && button("drain", `drain node ${name}`, () => drain(name)) || "", "number"],
   ], rows, ([name]) => name);
 }
 
@@ -77,6 +77,6 @@ function servers() {
 }
 
 $("find").addEventListener("input", () => { workers(); nodes(); });
-on(["workers", "world", "alerts", "live", "state"], workers);
-on(["nodes", "live", "state"], nodes);
+on(["workers", "world", "alerts", "live", "state", "is_disconnected", "stored_at"], workers);
+on(["nodes", "live", "state", "is_disconnected", "stored_at"], nodes);
 on(["servers", "reduction", "state"], servers);

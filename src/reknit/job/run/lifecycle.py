@@ -322,7 +322,8 @@ def skip_to_term(memory: RunRemembered, term: int) -> RunRemembered:
     logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG
     base = (logs + term - spec.term) * GENERATIONS_PER_LOG
     first_term = spec.continuation.first_term if spec.continuation else spec.term
-    continuation = Continuation(base, memory.checkpoint, first_term)
+    losses = spec.continuation.host_losses if spec.continuation else ()
+    continuation = Continuation(base, memory.checkpoint, first_term, host_losses=losses)
     spec = replace(spec, term=term, continuation=continuation)
     return replace(memory, spec=spec)
 

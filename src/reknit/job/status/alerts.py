@@ -88,7 +88,7 @@ class AlertType(enum.Enum):
         "warning",
         description=(
             "The job has been paused for 60 seconds because too few workers have joined or "
-            "remained."
+            "remained. If enough nodes have joined and are still starting, the limit is 30 minutes."
         ),
         action="Start more nodes.",
     )

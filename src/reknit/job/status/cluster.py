@@ -65,7 +65,7 @@ WorkerState = Literal[
     "refused",  # Not admitted to the job.
 ]
 ChangeKind = Literal[
-    "waiting", "started", "lost", "joined", "left", "rebuilt", "paused", "finished"
+    "waiting", "started", "lost", "joined", "left", "rebuilt", "paused", "finished", "moved"
 ]
 WorkerEvent = (
     WorkerStarted
@@ -563,6 +563,8 @@ class Cluster:
             self.running_worlds += 1
 
     def _kind_of(self, world: WorldChanged) -> ChangeKind:
+        if self.spec and world.generation < self.spec.generation_base:
+            return "moved"  # The earlier event log has made this change.
         if world.status == "finished":
             return "finished"
         if world.status == "paused":

@@ -210,6 +210,9 @@ class Status(Cluster):
             for name, node in self.nodes.items()
             if node.up
         }
+        # The job has run with another event log since, so this log's timeline is incomplete.
+        own_term = self.spec.term if self.spec else None
+        has_gap = spec.has_stored_history and own_term and (spec.term or 0) > own_term + 1
         self._reset(spec.run, nodes)
         self.spec = spec
         self.mode = spec.mode
@@ -217,7 +220,7 @@ class Status(Cluster):
         self.requested_workers = spec.max_nodes * spec.nproc_per_node
         first_run = spec.first_run or spec.run
         # A continuation can follow only runs that have never started.
-        if spec.continuation or first_run != self.timeline.first_run:
+        if spec.continuation or has_gap or first_run != self.timeline.first_run:
             self.timeline = Timeline(first_run)
         if spec.continuation and spec.continuation.checkpoint:
             self._on_checkpoint(spec.continuation.checkpoint, now)
@@ -475,9 +478,13 @@ class Status(Cluster):
     def degraded_reason(self) -> str:
         """The missing services and workers, delayed restores and alerts that degrade the job."""
         problems = [f"the {name} service is missing" for name in self.missing_services]
-        if self.lost:
-            verb = "is" if len(self.lost) == 1 else "are"
-            problems.append(f"{format_names(sorted(self.lost), 4)} {verb} missing")
+        # A spot machine never returns, and an elastic job is meant to train without it.
+        spec, nodes_up = self.spec, {node.node for node in self.nodes_up}
+        is_in_range = spec and spec.min_nodes < spec.max_nodes and len(nodes_up) >= spec.min_nodes
+        lost = [name for name in self.lost if not is_in_range or self.node_of(name) in nodes_up]
+        if lost:
+            verb = "is" if len(lost) == 1 else "are"
+            problems.append(f"{format_names(sorted(lost), 4)} {verb} missing")
         for name, worker in self.workers.items():
             error = worker.heartbeat and worker.heartbeat.store_error
             if error and worker.state not in GONE:
@@ -485,8 +492,8 @@ class Status(Cluster):
         for alert in sort_by_severity(self.alerts):
             if alert.severity == "info" or alert.subject in self.lost:
                 continue
-            if alert.alert == "node-lost" and self.lost:
-                continue  # Its workers are already listed.
+            if alert.alert == "node-lost" and (self.lost or is_in_range):
+                continue  # Its workers are already listed, or the job does not need them.
             if alert.alert == "insufficient-workers":
                 continue  # The job is running again, so this alert is about to be cleared.
             if alert.alert == "service-missing" and alert.subject in self.services:

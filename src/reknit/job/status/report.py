@@ -2,12 +2,12 @@
 
 `reknit status --json` prints these structs as they are. External programs read that document, so
 neither the names of the fields nor the placeholders for unknown values may change. `reporting`
-fills the structs.
+fills the structs. They are also part of the stored history, so a new field needs a default.
 """
 
 from __future__ import annotations
 
-from typing import Never
+from typing import Any
 
 from msgspec import Struct
 
@@ -277,7 +277,7 @@ class StatusReport(Struct):
     hosts: list[HostReport]
     gradient_dtype: str
     reduction: ReductionReport
-    plan: PlanReport | dict[str, Never]
+    plan: dict[str, Any]  # A `PlanReport`, or empty.
     leases: list[LeaseProgress]
     checkpoint: CheckpointReport
     alerts: list[AlertReport]

@@ -9,7 +9,8 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
+from msgspec.structs import replace
 
 from reknit._utils.formatting import format_time_of_day
 from reknit.config.hosts import HostIndex
@@ -66,10 +67,19 @@ def status_report(status: Status, liveness: Liveness, now: float) -> StatusRepor
     if replacement := displayed_state(status, liveness):
         summary.state, summary.reason = replacement
     if summary.state == "interrupted":  # A killed launcher cannot log the exit of its workers.
-        for worker in summary.workers:
-            if worker.state not in GONE:
-                worker.state, worker.note = "lost", summary.reason
+        mark_interrupted(summary)
     return summary
+
+
+def mark_interrupted(summary: StatusReport) -> None:
+    """Show the workers of a job without nodes as lost, and remove its speeds."""
+    summary.workers = [
+        worker if worker.state in GONE else replace(worker, state="lost", note=summary.reason)
+        for worker in summary.workers
+    ]
+    speeds = ("rate", "step_seconds", "seconds_left", "collective_rate", "snapshot_step")
+    summary.progress = replace(summary.progress, **dict.fromkeys(speeds))
+    summary.checkpoint = replace(summary.checkpoint, memory=SnapshotReport(NO_STEP, [], 0))
 
 
 def report(status: Status, now: float | None = None) -> StatusReport:
@@ -105,7 +115,7 @@ def report(status: Status, now: float | None = None) -> StatusReport:
             ring.reduction.reason if ring.reduction else "",
             [] if finished else list(_servers(ring, now)),
         ),
-        plan=_plan(ring.plan) if ring.plan else {},
+        plan=to_builtins(_plan(ring.plan)) if ring.plan else {},
         leases=progress_of(status.leases),
         checkpoint=_fill(
             CheckpointReport,

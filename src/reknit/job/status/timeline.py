@@ -32,6 +32,7 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
     CheckpointRestored,
+    Continuation,
     Event,
     HistoryChanged,
     JobFinished,
@@ -118,6 +119,7 @@ class EarlierTimeline:
     saving_seconds: float
     outages: list[tuple[float, float]]
     bad_nodes: list[BadNode]
+    term: int | None = None  # The term that has stored it.
 
 
 @dataclass(slots=True)
@@ -149,7 +151,8 @@ class Timeline:
         self.host_loss: Incident | None = None  # The loss of the earlier log's node.
         self.saving_seconds = 0.0  # Ring mode: the cost of the checkpoints during training.
 
-        self._is_continuation = False
+        self._continuation: Continuation | None = None
+        self._term: int | None = None  # That of the first run in this log.
         self._attempt: _Attempt | None = None
         self._committed = 0  # Ring mode: the highest number of committed steps.
         self._ring_generation = 0  # That of the latest running membership.
@@ -235,7 +238,14 @@ class Timeline:
     def prepend(self, earlier: EarlierTimeline) -> None:
         """Put the incidents of the earlier event logs in front of those of this log."""
         last = earlier.incidents[-1]
-        if not self._is_continuation:  # No node has survived, so a new run has resumed the job.
+        if self._continuation:
+            for loss in self._continuation.host_losses:
+                if earlier.term and earlier.term < loss.term != self._term:
+                    last = Incident(last.number + 1, "node lost", loss.at, loss.at)
+                    last.label("node lost", describe_host_loss(loss.node), loss.node)
+                    last.recovered_at = loss.at + loss.seconds
+                    earlier.incidents.append(last)
+        else:  # No node has survived, so a new run has resumed the job.
             if last.has_recovered:
                 last = Incident(last.number + 1, "node lost", earlier.until, earlier.until)
                 last.cause = _ALL_NODES_LOST
@@ -295,17 +305,25 @@ class Timeline:
         return self.incident
 
     def _watch_for_host_loss(self, world: WorldChanged, cluster: Cluster, at: float) -> None:
-        """Open an incident if an inherited membership has lost the node of the control plane."""
+        """Record the loss of the earlier log's node, at the first membership of this log."""
         spec = cluster.spec
-        if not (spec and spec.continuation and spec.is_lost_with_log(world)):
+        if self.host_loss or not (spec and spec.continuation and spec.continuation.lost_node):
             return
-        lost_at, node = self.incident.start, spec.continuation.lost_node
-        if world.mode == "ring":
-            incident = self._break_ring(at, spec.generation_base)
-        else:
+        start, node = self.incident, spec.continuation.lost_node
+        if world.generation >= spec.generation_base:  # The run had no membership to inherit.
+            incident = start
+        elif world.mode != "ring":
             incident = self._disrupt(at)
+        elif spec.is_lost_with_log(world) or world.status != "running":
+            incident = self._break_ring(at, spec.generation_base)
+        else:  # The node had no worker in the ring, which has kept training without a broker.
+            start.start = start.noticed = at
+            incident = self._break_ring(at, 0)
+            incident.enter("restoring", at)
+        if incident is start:
+            del start.marks[0]  # The outage is the detection of this failure.
         incident.label("node lost", describe_host_loss(node), node)
-        incident.start = incident.noticed = lost_at
+        incident.start = incident.noticed = start.start
         incident.trace_name = trace_name(world.run, world.generation)
         self.host_loss = incident
 
@@ -374,14 +392,16 @@ class Timeline:
         self.runs.append(spec.run)
         self.has_lost_events |= spec.continuation is not None
         if not self.incidents:
-            self._is_continuation = spec.continuation is not None
-            self.lacks_start = spec.fails_over and (
-                self._is_continuation or spec.run != self.first_run
+            self._continuation, self._term = spec.continuation, spec.term
+            self.lacks_start = spec.has_stored_history and (
+                bool(spec.continuation) or spec.run != self.first_run
             )
             # A ring keeps training during a handover.
             if spec.continuation and (spec.continuation.lost_node or spec.mode != "ring"):
                 at -= spec.continuation.outage_seconds
             self.startup = Incident(0, "start", at, at)
+            if spec.continuation:
+                self.startup.enter("waiting_for_services", at)
             self.incidents.append(self.startup)
             self.counts_steps = spec.mode == "ring"
             return

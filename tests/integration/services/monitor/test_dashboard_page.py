@@ -23,6 +23,7 @@ from reknit.events import (
     StepsCommitted,
     TrainerOutput,
     WorkerExited,
+    WorkerFinished,
     WorkerHeartbeat,
     WorkerStarted,
 )
@@ -71,7 +72,7 @@ class Monitor:
         listener = listen("127.0.0.1", 0)
         self.url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
         self._stop = asyncio.Event()
-        server = Server(application(self.sources, AccessPolicy(TOKEN)), self._stop)
+        server = Server(application(self.sources, AccessPolicy(TOKEN), self._stop), self._stop)
         self._serving = portal.start_task_soon(server.serve, [listener])
 
     def stop(self):
@@ -352,3 +353,45 @@ def test_page_fits_a_phone_with_large_text(page, monitor):
     )
     until(lambda: not page.driver.execute_script(OVERFLOWING), "the page to fit")
     assert page.driver.execute_script("return document.documentElement.scrollWidth") <= 360
+
+
+def test_page_of_an_ended_job_says_so_and_has_its_last_incident(page, monitor):
+    page.click("#workers [data-act=output]")
+    page.shows("#output pre", "first line")
+    monitor.receive(JobFinished(run="r1", outcome="failed", reason="no `<b>data</b>`"))
+    monitor.stop()
+    page.shows("#connection", "The job has ended")
+    assert page.text("#connection code") == "reknit dashboard --job first"
+    page.shows("#incidents code", "<b>data</b>")
+    page.shows("#output", "has ended")
+
+
+def test_drained_worker_keeps_its_row_and_the_focus(page, monitor):
+    page.driver.execute_script("document.querySelector(\"[aria-label='drain n-1']\").focus()")
+    monitor.receive(
+        WorkerFinished(worker="n-1", incarnation=1, generation=1, step=5),
+        world(1_000_001, member("n-0"), removed=("n-1",), planned=True),
+    )
+    page.shows("#workers", "finished")
+    label = page.driver.execute_script("return document.activeElement.ariaLabel")
+    assert label == "output of n-1"
+    page.shows("#ring", "generation 1 after takeover 1")
+
+
+def test_hidden_tab_has_the_current_state_in_its_title(page, monitor):
+    page.driver.execute_script("window.requestAnimationFrame = () => 1")  # As in a hidden tab.
+    monitor.receive(JobFinished(run="r1", outcome="completed"))
+    until(lambda: "completed" in page.driver.title, "the title")
+
+
+def test_ledger_line_names_the_steps_that_it_lacks(page, monitor):
+    ranges = split(4, WORKERS)
+    monitor.receive(
+        JobSubmitted(run="r2", script="t.py"),
+        *(registered(worker, TERMS, "r2") for worker in WORKERS),
+        world(1, *map(member, WORKERS), run="r2"),
+        StepsCommitted("r2", first=166, last=654, generation=1, ranges=ranges, slots=4),
+        job="moved",
+    )
+    page.shows("#ledger", "489 steps recorded")
+    assert "lacks the first 166 steps" in page.text("#ledger")

@@ -184,7 +184,7 @@ def test_quarantine_expires_by_the_broker_clock(monkeypatch: pytest.MonkeyPatch)
     local_clock = SimpleNamespace(monotonic=lambda: 10.0, time=lambda: 5000.0)
     monkeypatch.setattr(status_command, "time", local_clock)
     monkeypatch.setattr(status_command, "build_status", build_status)
-    (node,), now = asyncio.run(status_command._read_nodes(reader))  # type: ignore[arg-type]
+    (node,), now = asyncio.run(status_command._read_live_nodes(reader))  # type: ignore[arg-type]
     assert (node.state, now) == ("quarantined", 1990.0)
 
 

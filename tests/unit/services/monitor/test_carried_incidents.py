@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
-from reknit.events import Alert, Continuation, IncidentsCarried, JobSubmitted
+from reknit.events import Alert, Continuation, HostLoss, IncidentsCarried, JobSubmitted
 from reknit.job.status import timeline
 from reknit.services.monitor.decide import CARRY_TIMEOUT, RecoveryTrace
-from support.services.history import member
+from reknit.services.monitor.history_export import carried_incidents, export
+from support.services.history import member, world
 from support.services.watched import MonitoredJob
 
 
@@ -85,3 +87,43 @@ def test_new_run_reports_that_all_nodes_were_lost() -> None:
     assert [incident["kind"] for incident in report["incidents"]] == ["failure", "node lost"]
     assert report["runs"] == ["r1", "r2"]
     assert report["seconds_without_nodes"] == pytest.approx(98, abs=1)
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+def test_loss_of_a_host_without_a_worker_is_an_incident_and_no_startup(mode: str) -> None:
+    old = MonitoredJob("a", fails_over=True, mode=mode)
+    old.advance(10)
+    new = MonitoredJob("a")
+    new.log.clear()
+    new.restart_monitor()
+    new.tick(18)
+    continuation = Continuation(1000, lost_node="spare", outage_seconds=8.0, inherits_world=True)
+    spec = JobSubmitted(run="r1", script="t.py", mode=mode, fails_over=True)
+    new.publish(replace(spec, continuation=continuation), world(1, member("a"), mode=mode))
+    new.advance(10)
+    new.publish(carried(old))
+
+    report = new.state.report()
+    (incident,) = report["incidents"]
+    assert (incident["kind"], incident["node"]) == ("node lost", "spare")
+    # Only a ring keeps training without a broker.
+    assert incident["seconds"] == 0 if mode == "ring" else incident["seconds"] >= 8
+    startup = {each["phase"]: each["seconds"] for each in report["phases"]}["startup"]
+    assert startup < 1
+
+
+def test_hosts_that_were_lost_before_they_stored_a_history_are_listed() -> None:
+    old = MonitoredJob("a", fails_over=True, term=2)
+    old.advance(5)
+    losses = tuple(HostLoss(f"n{term}", term, old.now + term, 0.5) for term in range(2, 6))
+    continuation = Continuation(1000, lost_node="n5", host_losses=losses)
+    new = MonitoredJob("a", fails_over=True, term=5, continuation=continuation)
+    new.advance(20)
+    assert new.state.status.spec
+    new.publish(carried_incidents(export(old.state, old.now), new.state.status.spec))
+    incidents = new.state.report()["incidents"]
+    assert [(each["number"], each["node"]) for each in incidents] == [
+        (1, "n3"),
+        (2, "n4"),
+        (3, "n5"),
+    ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 
 import pytest
+from msgspec.structs import replace
 
 from reknit.events import (
     AgentJoined,
@@ -15,6 +16,7 @@ from reknit.events import (
     ListedHost,
     WorkerExited,
     WorkerLeaving,
+    WorkerStarted,
 )
 from reknit.services.monitor.metrics import Sources
 from support.services.history import registered, world
@@ -172,3 +174,30 @@ def test_ring_incident_is_renamed_if_the_loss_is_reported_after_the_eviction() -
     assert status.timeline.incident.kind == "failure"
     job.publish(AgentLeft("c", lost_join_seq=status.nodes["c"].join_seq, is_from_subreaper=True))
     assert status.timeline.incident.kind == "node lost"
+
+
+@pytest.mark.parametrize(("min_nodes", "state"), [(1, "running"), (8, "degraded")])
+def test_elastic_job_is_not_degraded_by_a_node_that_is_gone(
+    job: MonitoredJob, min_nodes: int, state: str
+) -> None:
+    status = job.state.status
+    assert status.spec
+    status.spec = replace(status.spec, min_nodes=min_nodes)
+    job.publish(AgentLeft("c", "no heartbeat", lost=True))
+    job.advance(90)
+    assert status.state == state, status.degraded_reason
+    assert active(job) == {("node-lost", "c")}
+
+
+@pytest.mark.parametrize(("min_nodes", "is_raised"), [(1, False), (2, True)])
+def test_slow_setup_is_not_a_lack_of_workers(min_nodes: int, is_raised: bool) -> None:
+    job = MonitoredJob(min_nodes=min_nodes, max_nodes=2)
+    join(job, "a")
+    job.publish(WorkerStarted(worker="a-0", incarnation=1, node="a", pid=1))
+    job.publish(world(2, status="paused", awaiting="a worker"))
+    raised = ("insufficient-workers", "j", "raised")
+    for _ in range(30):
+        job.tick(10)
+    assert (raised in job.alert_log()) == is_raised
+    job.tick(1800)
+    assert raised in job.alert_log()
