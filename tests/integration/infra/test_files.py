@@ -7,6 +7,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -424,6 +425,22 @@ def test_slurm_reduction_server_uses_the_broker_of_the_elastic_nodes() -> None:
         r"^srun .* reknit service reduction (.*)$", file.read_text(), re.MULTILINE
     )
     assert set(re.findall(r"--[\w-]+", arguments)) <= service_flags()
+
+
+# SkyPilot
+
+
+def test_skypilot_job_has_a_lasting_secret_and_valid_flags() -> None:
+    task = load("skypilot/spot.yaml")
+    assert task["resources"]["use_spot"]
+    assert task["secrets"] == {"REKNIT_SECRET": None}
+    words = shlex.split(task["run"].replace("\\\n", "").partition("reknit run")[2])
+    assert {word[1:] for word in words if word.startswith("$")} == task["envs"].keys()
+    cli: Any = typer.main.get_command(application())
+    flags = {flag for parameter in cli.commands["run"].params for flag in parameter.opts}
+    (script,) = (word for word in words if word.endswith(".py"))
+    assert {word for word in words[: words.index(script)] if word.startswith("--")} <= flags
+    assert (INFRA.parent / script).is_file()
 
 
 # Systemd
