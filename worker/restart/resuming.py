@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 from reknit._utils.formatting import format_count
@@ -101,6 +102,8 @@ def _resume(session: Session, found: FoundState) -> None:
         # If the interval counted from the restart, frequent failures would prevent checkpoints.
         step, age = session.checkpoints.finder.latest_step_and_age()
         session.schedule.record_checkpoint(step, time.monotonic() - age)
+        if saved.resized and int(os.environ["LOCAL_WORLD_SIZE"]) == session.group.size:
+            session.schedule.request_checkpoint(saved.step + 1)  # No other node has the state.
         cost = saved.header.cost_seconds
         # Repeated failures must not prevent all saves, and a lost replica must be replaced.
         is_first_resume = saved.header.generation == session.attached.generation - 1

@@ -240,6 +240,8 @@ class Schedule(SaveSchedule):
     def plan(self, measured: Measurements, *, is_test_due: bool = False) -> SavePlan:
         """Decide what the ranks do now, and set :attr:`next_point`."""
         can_postpone = False
+        if measured.trainer_saved:  # Its checkpoint stays due while an earlier one is written.
+            self.request_checkpoint(measured.step)
         if measured.incomplete_update:
             snapshot = checkpoint = False
         elif measured.is_stopping:

@@ -279,7 +279,7 @@ class Session:
             self._coordinate(locate, self._prepare_and_measure(resumable=resumable))
 
     def mark_trainer_save(self) -> None:
-        """Make a snapshot due, because a Trainer has saved its own checkpoint."""
+        """Make a snapshot and a checkpoint due, because a Trainer has saved its own checkpoint."""
         self.schedule.trainer_saved = True
 
     def _on_step_timed(self, seconds: float) -> None:

@@ -22,6 +22,7 @@ class SaveSchedule:
     def __init__(self, intervals: CheckpointSchedule, *, now: float) -> None:
         self.intervals = intervals
         self.stable_since = now
+        self._needed_step = 0
         self.record_checkpoint(0, now)
 
     def record_checkpoint(self, step: int, now: float) -> None:
@@ -31,6 +32,10 @@ class SaveSchedule:
         interval = self.intervals.every_steps
         self.due_step = (step // interval + 1) * interval if interval else math.inf
 
+    def request_checkpoint(self, step: int) -> None:
+        """Make a checkpoint of at least ``step`` steps due, apart from the user's requests."""
+        self._needed_step = step
+
     def is_checkpoint_due(self, step: int, elapsed: float, requested_step: int) -> bool:
         """Return whether a checkpoint is due after ``step`` steps.
 
@@ -38,5 +43,6 @@ class SaveSchedule:
             elapsed: The seconds since the latest checkpoint.
             requested_step: The minimum step of the latest request.
         """
-        is_requested = self.checkpoint_step < requested_step <= step
+        requests = requested_step, self._needed_step
+        is_requested = any(self.checkpoint_step < request <= step for request in requests)
         return is_requested or step >= self.due_step or elapsed >= self.intervals.seconds

@@ -129,6 +129,7 @@ class Saving:
         # Like a request, but that checkpoint waits for its memory. A preemption may leave no time
         # to write the frozen base, so an early checkpoint does that.
         self._wanted_steps = preloaded_steps + 1 if replica.base else 0
+        self._had_other_nodes = False
         self._plan: _Plan | None = None
         self._previous: Commit | None = None  # The latest step, until `begin_step` has seen it.
         self._in_progress: Commit | None = None  # The step after which a checkpoint was taken.
@@ -150,12 +151,26 @@ class Saving:
             case CheckpointCommitted() if run_of(event.checkpoint) == run:
                 self.saved_steps = max(self.saved_steps, event.step)
                 self._checkpoint_seconds = event.seconds
+            case WorldChanged(status="running") if event.run == run:
+                self._count_nodes(event.members)
             case CheckpointRestored() if event.run == run and event.checkpoint:
                 self._committer.lineage.resumed_from = event.checkpoint
             case CheckpointFailed() if run_of(event.checkpoint) == run:
                 pending = self._periodic
                 if pending and pending.checkpoint == event.checkpoint and not pending.last_error:
                     self._committer.discard(pending, peer_error=event.reason)
+
+    def _count_nodes(self, members: Sequence[Member]) -> None:
+        """Want a checkpoint once this node is the last one, because its loss would be final."""
+        is_member = any(member.worker == self._context.worker for member in members)
+        has_other_nodes = any(member.node != self._context.node for member in members)
+        if self._had_other_nodes and is_member and not has_other_nodes:
+            self._wanted_steps = max(self._wanted_steps, self._job.step + 1)
+        self._had_other_nodes = is_member and has_other_nodes
+
+    def request_checkpoint(self, steps: int) -> None:
+        """Propose a checkpoint of at least this many steps."""
+        self._schedule.request_checkpoint(steps)
 
     @property
     def can_write_base(self) -> bool:

@@ -379,6 +379,10 @@ class StepLoop:
                     f"no checkpoint can be written: {error}", hint=error.hint or hint
                 ) from error
 
+    def request_checkpoint(self, steps: int) -> None:
+        """Make the ring save once it has completed this many steps, unless it has done so."""
+        self._saving.request_checkpoint(steps)
+
     def restrict_saving(self, *, prefers_main: bool, is_partial: bool) -> None:
         """Let the main process write the first share, or keep this worker from writing that."""
         if prefers_main:

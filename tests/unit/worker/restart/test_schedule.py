@@ -56,10 +56,19 @@ def test_only_a_save_that_is_due_by_time_is_postponed(obstacle: str) -> None:
     assert planned(create(), since_snapshot=NEVER, since_checkpoint=NEVER).can_postpone
     assert not planned(create(), since_snapshot=NEVER, since_checkpoint=NEVER, **busy).snapshot
     assert planned(create(snapshot_steps=7), **busy) == SavePlan(snapshot=True)
-    assert planned(create(), trainer_saved=True, **busy) == SavePlan(snapshot=True)
+    assert planned(create(), trainer_saved=True, **busy) == SavePlan(True, checkpoint=True)
     assert planned(create(checkpoint_steps=7), **busy) == SavePlan(True, checkpoint=True)
     assert planned(create(), requested_step=7, **busy) == SavePlan(True, checkpoint=True)
     assert planned(create(), stop_requested=True, **busy) == SavePlan(True, True, stop=True)
+
+
+def test_checkpoint_of_a_trainer_stays_due_while_an_earlier_one_is_written() -> None:
+    schedule = create()
+    assert planned(schedule, step=7, trainer_saved=True, writing=True) == SavePlan(snapshot=True)
+    schedule.record_snapshot(7, now=0.0)
+    assert planned(schedule, step=8).checkpoint
+    schedule.record_checkpoint(8, now=0.0)
+    assert not planned(schedule, step=9).checkpoint
 
 
 def test_expensive_state_is_not_saved_again_directly_after_a_resume() -> None:
