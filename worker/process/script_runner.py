@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from .preloading.standby import StandbyPlan
 
 _THREAD_TIMEOUT = 1.0  # Seconds to wait at exit for the threads of gloo to become idle.
+_CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE, which lags behind `time.time`.
 
 # A rank calls these with the script's exit code, the latest first. Unlike `atexit` handlers, they
 # run while threads can still be started.
@@ -44,6 +45,8 @@ exit_handlers: list[Callable[[int], None]] = []
 error_handlers: list[Callable[[BaseException], None]] = []
 # Set once a rank has saved its state for a graceful stop.
 stop_signal_expected = threading.Event()
+# The Unix time in nanoseconds at which the script started. No file that it writes is older.
+started = 0
 
 
 def set_up_process(spec: WorkerSpec) -> WorkerContext:
@@ -104,6 +107,8 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
         args: The script's arguments.
         module: Whether ``script`` is a module name, as with ``python -m``.
     """
+    global started  # noqa: PLW0603
+    started = time.clock_gettime_ns(_CLOCK_OF_FILES)
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
     # Later versions evaluate annotations lazily, and this entry would hide them.

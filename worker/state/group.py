@@ -136,9 +136,9 @@ class Group:
         try:
             yield
         except CheckpointError as error:
-            problem = str(error)
-        if problem := self.first(problem, str):
-            raise CheckpointError(problem)
+            problem = str(error), error.hint
+        if problem := self.first(problem, tuple[str, str]):
+            raise CheckpointError(problem[0], hint=problem[1])
 
     def is_true_on_any(self, condition: bool) -> bool:
         """Return whether a condition holds on at least one rank."""

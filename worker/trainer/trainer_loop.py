@@ -25,6 +25,7 @@ from reknit.worker.ring.between_steps import follow_main, share
 from reknit.worker.ring.script.loop import StepLoop
 from reknit.worker.ring.script.step import Step
 from reknit.worker.state.items.parameter_groups import repeating_additions
+from reknit.worker.state.output import copier
 
 from .data.live import LiveBatches
 from .effects.sharing import SharedAttributes
@@ -57,6 +58,7 @@ class TrainerLoop:
         self._has_captured = False
         self._has_loaded = False
         data.expected_slots = core.expected_slots
+        self.request_checkpoint = loop.request_checkpoint
         loop.publish_result = self._publish_result
 
     def start(self, steps: Iterator[Step]) -> None:
@@ -255,6 +257,10 @@ class TrainerLoop:
         job = self._job
 
         def publish(event: WorkerFinished) -> None:
+            if event.ends_script and copier.current:
+                self.allow_long_pause()
+                error = copier.current.finish(has_succeeded=not event.script_error)
+                event = replace(event, script_error=event.script_error or error or "")
             self.fence.close()
             job.post(event)
 

@@ -10,6 +10,7 @@
             step-record                          optional; the digests of the following steps
         base/<hash>.safetensors …                chunks of frozen weights, which checkpoints share
         run-records/                             terms, leases, inputs and rollbacks; see `commit`
+        outputs/                                 copies of a Trainer's files; see `outputs`
         numbers/                                 the commit order, only in an object store
 
 Writers call `chunks.write_chunk` and `directory.write_report`, and one of them `commit.commit`.

@@ -7,10 +7,15 @@ from __future__ import annotations
 
 import enum
 import errno
+import functools
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Any
 
 from reknit._compat.gcsfs_internals import disable_retries
+from reknit._utils.background_writer import resolve
 
 _CONNECT_TIMEOUT = 10
 _READ_TIMEOUT = 60
@@ -96,6 +101,19 @@ def discard_clients(address: str) -> None:
     import fsspec  # noqa: PLC0415
 
     fsspec.get_filesystem_class(address.partition("://")[0]).clear_instance_cache()
+
+
+class _InlineExecutor(ThreadPoolExecutor):
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        resolve(future, functools.partial(work, *args, **kwargs))
+        return future
+
+
+def prepare_for_exit() -> None:
+    """Keep the clients working in an exit handler, where no thread pool resolves host names."""
+    if asynchronous := sys.modules.get("fsspec.asyn"):
+        asynchronous.get_loop().set_default_executor(_InlineExecutor())
 
 
 def classify(error: Exception, bucket: str) -> Failure:

@@ -33,7 +33,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 _Row = TypeVar("_Row")
 
 COMMAND_SECTIONS = {
-    "Training": ("run", "stop", "restart", "scale", "drain", "checkpoints", "rm"),
+    "Training": ("run", "stop", "restart", "scale", "drain", "checkpoints", "download", "rm"),
     "Monitoring": ("status", "logs", "report", "dashboard", "alerts", "events"),
     "Data": ("ledger", "shards"),
     "Cluster": ("up", "down", "secure", "service"),

@@ -61,12 +61,11 @@ _MANIFEST_KEYS = {
 }
 
 group = command_group("checkpoints", "List, save, inspect, export, pin and remove checkpoints.")
-storage_command = command(
-    {name: flag for name, flag in JOB.items() if name != "secret_file"}, group
-)
+STORAGE_FLAGS = {name: flag for name, flag in JOB.items() if name != "secret_file"}
+storage_command = command(STORAGE_FLAGS, group)
 
 
-def _locate(settings: Settings, *, strict: bool = False) -> JobLocation:
+def locate_job(settings: Settings, *, strict: bool = False) -> JobLocation:
     """Return the checkpoint directory and the job. `strict` refuses to choose among several."""
     name = settings.job.job
     directory = settings.checkpoint.checkpoint_dir
@@ -104,7 +103,7 @@ def ls(
     Exits with code 1 if a checkpoint is found to be damaged. Otherwise, `--verify` exits with code
     2 if a checkpoint has the format of another release.
     """
-    directory, name = _locate(settings)
+    directory, name = locate_job(settings)
     stored = list_checkpoints(directory, name)
     before_spikes = find_kept_for_spikes(stored)
     rows = []
@@ -186,7 +185,7 @@ def show(
     """
     from reknit.checkpoint.reader import CheckpointReader
 
-    reader = CheckpointReader(find_listed(checkpoint, lambda: _locate(settings)).path)
+    reader = CheckpointReader(find_listed(checkpoint, lambda: locate_job(settings)).path)
     manifest = reader.manifest
     entries = [shard for shards in reader.shards for shard in shards]
     objects: dict[str, list[StoredTensor]] = {}
@@ -257,7 +256,7 @@ def verify(
 
     Exits with code 1 if a file is damaged, or if `latest` had to skip a newer checkpoint.
     """
-    manifest, skipped = find(checkpoint, verify_files, lambda: _locate(settings))
+    manifest, skipped = find(checkpoint, verify_files, lambda: locate_job(settings))
     for reason in skipped:
         output.warn(f"skipped a newer checkpoint: {reason}")
     if as_json:
@@ -316,7 +315,7 @@ def export(
     to = Path(parse_path(str(to)))
     output_format = formats.infer_format(to, form, what)
     formats.check_destination(to, output_format)
-    state = formats.read_selected(checkpoint, what, rank, lambda: _locate(settings, strict=True))
+    state = formats.read_selected(checkpoint, what, rank, lambda: locate_job(settings, strict=True))
     written = formats.export(state, to, output_format, what)
     if as_json:
         output.document(written)
@@ -353,7 +352,7 @@ def unpin(settings: Settings, checkpoint: CheckpointArgument) -> None:
 
 
 def _set_pinned(reference: str, settings: Settings, *, pinned: bool) -> None:
-    listed = find_listed(reference, lambda: _locate(settings, strict=True))
+    listed = find_listed(reference, lambda: locate_job(settings, strict=True))
     # A checkpoint that was damaged after it was pinned must be unpinned before `rm` accepts it.
     removes_pin = listed.pinned and not pinned
     if listed.manifest is None and not removes_pin:
@@ -392,7 +391,7 @@ def rm(
     Files in the checkpoint's directory that reknit did not write are kept. If the checkpoint is a
     symbolic link, only the link is deleted.
     """
-    listed = find_listed(checkpoint, lambda: _locate(settings, strict=True))
+    listed = find_listed(checkpoint, lambda: locate_job(settings, strict=True))
     parsed = parse_directory(listed.path.name)
     if not listed.is_visible or parsed is None:
         raise UsageError(f"cannot delete {listed.path}: it is not a reknit checkpoint of a job")

@@ -37,6 +37,7 @@ from reknit.checkpoint.directory import (
 from reknit.checkpoint.lineage import check_not_newer
 from reknit.checkpoint.local_cache import list_checkpoints, local_directory
 from reknit.checkpoint.manifest import BASE, MANIFEST, decode_manifest
+from reknit.checkpoint.outputs.store import OutputStore
 from reknit.checkpoint.storage import StoragePath, call_within, children, is_address, storage_path
 from reknit.config.home import Home, JobDirectory
 from reknit.deploy._nats_server_compat import stream_configs
@@ -76,7 +77,7 @@ def rm(
     ] = None,
     yes: Annotated[bool, Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
 ) -> None:
-    """Delete the checkpoints and logs of finished jobs.
+    """Delete the checkpoints, logs and copied outputs of finished jobs.
 
     The command refuses a job that is running, has a pinned checkpoint, or has data in the format of
     a later release. It keeps files that you have stored next to the checkpoints, and does not
@@ -100,6 +101,8 @@ def rm(
         for root in roots:
             if listed := list_checkpoints(root, name):
                 output.note(f"{format_count(len(listed), 'checkpoint')} in {root}/{name}")
+            for store in OutputStore.of_job(root, name)[:1]:
+                output.note(f"the copy of the Trainer's output_dir, with its model, in {store}")
         output.note(f"logs and events in {job.path}")
         sizes.append(f"job {name} (size on disk: {format_size(size_on_disk(job))})")
     if not yes:
@@ -129,6 +132,8 @@ def _delete_job(job: JobDirectory, roots: Sequence[str]) -> None:
             )
         _check_removable(job, roots)
         for root in roots:
+            for store in OutputStore.of_job(root, name):
+                store.delete()
             _delete_checkpoints(root, name)
         _delete_state(job)
     remove_directory(job.path)  # NFS keeps the lock file until it is closed.
@@ -148,6 +153,9 @@ def _check_removable(job: JobDirectory, roots: Sequence[str]) -> None:
         with contextlib.suppress(CheckpointError):  # A damaged record can be deleted.
             RunRecords.at(root, job.name).latest()
             read_changes(storage_path(root) / job.name)
+        for store in OutputStore.of_job(root, job.name):
+            with contextlib.suppress(CheckpointError):
+                store.read()
         if has_live_term(root, job.name, output.note) or job.is_in_use:
             raise _running_error(job.name)
         listed = list_checkpoints(root, job.name)

@@ -11,6 +11,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from reknit._utils.errors import ReknitError
@@ -41,6 +42,8 @@ from reknit.job.status.text import (
     most_important,
 )
 from reknit.job.status.timeline import BadNode
+
+from .trainer_result import TrainerResult, find_result
 
 if TYPE_CHECKING:
     from reknit.job.ledger.exactly_once import Proof
@@ -79,6 +82,10 @@ async def print_summary(
             complete = await asyncio.wait_for(read_timeline(bus, job), _TIMELINE_TIMEOUT)
             if complete.run == status.run:
                 status.adopt_history(complete)
+
+    if status.output:
+        since = time.time() - summary.seconds
+        summary.result = await in_thread(find_result, run.spec, job, status.output, since)
 
     words = (script.typed, *script.args)
     options = sys.argv[2 : -len(words)]  # The words between `reknit run` and the script.
@@ -168,6 +175,7 @@ class RunSummary:
     fatal_error: str | None = None
     proof: Proof | None = None
     node: str = ""
+    result: TrainerResult = dataclasses.field(default_factory=TrainerResult)
 
     def brief(self) -> str:
         """Describe the outcome for the list of jobs, as in `interrupted at step 40 of 300`."""
@@ -207,6 +215,8 @@ class RunSummary:
             yield f"  the Trainer's output_dir is {output.directory} on node {output.node}", ""
             if output.best_checkpoint:
                 yield f"  the Trainer has loaded its best model from {output.best_checkpoint}", ""
+            if self.outcome == "completed" and self.result.model and not self.result.copy:
+                yield f"  the model is in {Path(output.directory, self.result.model)}", ""
         if self.outcome != "failed":
             for line in status.restart.numerical_faults.summarize():
                 yield f"  {line}", "yellow"
@@ -340,9 +350,17 @@ class RunSummary:
         is_current = has_weights and (is_final or self.outcome == "stopped")
         if status.left_loop_early:
             is_current = status.final_weights_step is not None
+        output, result = status.output, self.result
+        if output and self.outcome == "completed":  # Its own model is the one that its users load.
+            is_current &= result.is_visible and not result.model
         # After `load_best_model_at_end`, the latest weights are not the script's result.
-        if is_current and not (status.output and status.output.best_checkpoint):
+        if is_current and not (output and output.best_checkpoint):
             commands.append(f"`reknit checkpoints export {selection} --to model.safetensors`")
+        if status.spec and result.copy and result.copy.is_complete:
+            words = ["reknit", "download", "--job", job, "--checkpoint-dir"]
+            download = shlex.join([*words, status.spec.checkpoint_dir, "--to", job])
+            model = f", with the model in {Path(job, result.model)}" if result.model else ""
+            yield f"  to get the Trainer's files on any machine{model}: `{download}`", ""
         if commands:
             yield f"  next: {' or '.join(commands)}", ""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from typing import Any
 
@@ -15,7 +14,6 @@ from harness.waiting import TIMEOUT
 from support.framework_jobs import preloading, require, script_source
 
 RING = "--ring", "--attach", "--slots=2"
-_ON_ONE_DISK = "the result will be on one node's disk (currently that of a)"
 _PRELOADED = {"transformers": "transformers.trainer", "lightning": "lightning"}
 
 
@@ -116,52 +114,6 @@ def test_state_that_cannot_be_restored_fails_when_it_appears(
     launcher = reknit_run(2, *RING) if mode == "ring" else reknit_run(1, "--attach")
     assert message in case.run(launcher, code=1)
     assert max(steps[-1] for steps in case.steps().values()) == last_step
-
-
-@pytest.mark.parametrize(
-    ("directory", "has_best", "is_refused"),
-    [("own", True, True), (".", True, False), ("own", False, False)],
-)
-def test_node_needs_the_shared_directory_only_for_the_best_model(
-    sandbox: Sandbox, directory: str, has_best: bool, is_refused: bool
-) -> None:
-    case = Case(sandbox, "")
-    best = {"BEST": "1"} if has_best else {}
-    job = Job(sandbox, "j")
-    job.up()
-    job.variables = case.variables | best | {"WAIT_AT": "2", "OUT": str(sandbox.directory / "out")}
-    flags = *RING, "--nnodes=1:2", "--nproc-per-node=1", case.script
-    first = job.launch(*flags, node="a")
-    job.wait_for(case.steps, "the first step")
-    (sandbox.directory / directory).mkdir(exist_ok=True)  # `output_dir` is a relative path.
-    second = job.launch(*flags, node="b", cwd=sandbox.directory / directory)
-    job.wait_for(lambda: len(job.worlds()[-1]["members"]) == 2, "a join")
-    sandbox.open("out.gate")
-
-    assert ("is not the output_dir of the main process on a" in wait(first)) == is_refused
-    second.wait()
-    assert ("or turn off load_best_model_at_end" in second.shown) == is_refused
-    assert (_ON_ONE_DISK in first.shown + second.shown) == (directory == "own")
-    assert len(case.steps()) == (1 if is_refused else 2)
-    assert not list(sandbox.directory.glob("*/.reknit-shared-*"))
-    case.assert_equals_python(**best)
-
-
-@pytest.mark.parametrize("directory", ["own", "."])
-def test_restart_mode_warns_of_an_unshared_directory(sandbox: Sandbox, directory: str) -> None:
-    case = Case(sandbox, "")
-    job = Job(sandbox, "j")
-    job.up()
-    job.variables = case.variables | {"OUT": str(sandbox.directory / "out")}
-    flags = "--attach", "--nnodes=2", "--nproc-per-node=1", case.script
-    (sandbox.directory / directory).mkdir(exist_ok=True)
-    first = job.launch(*flags, node="a")
-    job.wait_for_event("job.submitted")
-    second = job.launch(*flags, node="b", cwd=sandbox.directory / directory)
-
-    shown = wait(first) + wait(second)
-    assert shown.count("the result will be on one node's disk") == (directory == "own")
-    assert re.search("the Trainer's output_dir is .* on node [ab]", shown)
 
 
 def test_error_in_the_setup_of_replacements_is_quoted(sandbox: Sandbox) -> None:

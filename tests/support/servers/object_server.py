@@ -34,6 +34,7 @@ class ObjectServer:
         self.fail_every = 0  # If nonzero, every n-th request fails with HTTP 503.
         self.unavailable = False  # If True, all requests fail with HTTP 503.
         self.refused: frozenset[str] = frozenset()  # The HTTP methods that fail with 403.
+        self.refused_path: str | None = None  # A PUT whose path contains this fails with 403.
         self.seen: list[str] = []  # The "METHOD path" of each request.
         self._stale_listings: dict[str, tuple[str, Any, list[bytes]]] | None = None
         self._lock = threading.Lock()
@@ -69,7 +70,8 @@ class ObjectServer:
             fails = self.unavailable or (
                 self.fail_every > 0 and len(self.seen) % self.fail_every == 0
             )
-        if fails or method in self.refused:
+        is_refused = method == "PUT" and self.refused_path and self.refused_path in path
+        if fails or is_refused or method in self.refused:
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
             status, *why = (
                 ("503 Slow Down", "SlowDown", "come back")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from reknit.config.child_process_env import Endpoint, RunContext
 
 pytest.importorskip("transformers")
-from reknit.worker.integrations.transformers.output_location import OutputLocation, is_unshared
+from reknit.worker.integrations.transformers.output_location import OutputLocation, needs_copy
 
 DISK = OutputLocation(node="a", path="out", is_on_disk=True, device="machine 1", inode="7")
 NFS = replace(DISK, is_on_disk=False)
@@ -35,9 +35,12 @@ def test_locations_are_compared(main: OutputLocation, other: OutputLocation, dif
     ("main", "host", "checkpoint_dir", "expected"),
     [
         (DISK, "10.0.0.1", "s3://bucket/runs", True),
-        (NFS, "10.0.0.1", "s3://bucket/runs", False),
-        (DISK, "10.0.0.1", "/dev/shm/runs", False),
-        (DISK, "127.0.0.2", "s3://bucket/runs", False),
+        (NFS, "127.0.0.2", "s3://bucket/runs", True),
+        (NFS, "10.0.0.1", "/dev/shm", False),
+        (DISK, "10.0.0.1", "/dev/shm", True),  # This machine may export only that disk.
+        (OutputLocation.of("/dev/shm", "a"), "10.0.0.1", "/dev/shm", False),
+        (DISK, "127.0.0.2", "/dev/shm", False),
+        (DISK, "127.0.0.2", "/proc", True),  # Like NFS, this is not a known disk.
     ],
 )
 def test_first_node_judges_its_directory_while_it_is_alone(
@@ -49,13 +52,13 @@ def test_first_node_judges_its_directory_while_it_is_alone(
         run="r",
         node="a",
         host=host,
+        max_nodes=2,
         checkpoint_dir=checkpoint_dir,
     )
-    assert is_unshared(main, context) == expected
+    assert needs_copy(main, context) == expected
 
 
 def test_other_node_finds_the_same_directory(tmp_path: Path) -> None:
     directory = tmp_path / "not UTF-8 \udcff"
     directory.mkdir()
-    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node="b")
-    assert not is_unshared(OutputLocation.of(str(directory), "a"), context)
+    assert not OutputLocation.of(str(directory), "a").is_missing_on("b")

@@ -72,7 +72,8 @@ class CheckpointFiles:
         self._publish = publish
         self._directory = directory = Path(trainer.args.output_dir).absolute()
         self._later_steps: dict[Path, int] = {}
-        self._postponed: Callable[[], None] | None = None  # The Trainer's own rotation.
+        self._rotate: Callable[[], None] = lambda: None  # The Trainer's own latest rotation.
+        self._is_postponed = False
         self._confirm_role: Callable[[], None] = lambda: None
         if directory in _best_model_directories and trainer.args.save_strategy != "no":
             report(
@@ -149,12 +150,12 @@ class CheckpointFiles:
 
         later = {path for path, saved_step in self._later_steps.items() if saved_step > step}
         limit = options["save_total_limit"] or 0
-        if not later or limit <= 0:
-            self._postponed = None
-            original(output_dir, **options)
+        self._rotate = functools.partial(original, output_dir, **options)
+        self._is_postponed = bool(later) and limit > 0
+        if not self._is_postponed:
+            self._rotate()
             return
 
-        self._postponed = functools.partial(original, output_dir, **options)
         kept = {current}
         if best := options["best_model_checkpoint"]:
             kept.add(Path(best).resolve())
@@ -167,10 +168,10 @@ class CheckpointFiles:
             else:
                 shutil.rmtree(name, ignore_errors=True)
 
-    def finish(self) -> None:
-        """Apply the limit to the checkpoints beyond the last step, which another run has left."""
-        if self._postponed is not None:
-            self._postponed()
+    def finish(self, *, has_fetched: bool) -> None:
+        """Apply the limit to a downloaded checkpoint, and to those beyond the last step."""
+        if self._is_postponed or has_fetched:
+            self._rotate()
 
     def identify_best(self, expected: str | None) -> str | None:
         """On rank 0, check and return a digest of what ``load_best_model_at_end`` will load."""

@@ -1,4 +1,4 @@
-"""Finds out whether the result of a Trainer with several nodes will be on one node's disk.
+"""Finds out whether the result of a Trainer would be only on one node's disk.
 
 Workers compare where their ``output_dir`` is stored. Unlike a test with a file, that leaves the
 directory unchanged, and needs no wait for a network file system.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from urllib.parse import quote, unquote, unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 
@@ -57,27 +57,28 @@ class OutputLocation(msgspec.Struct, frozen=True, kw_only=True):
             return True
         return self.inode != other.inode
 
+    def is_missing_on(self, node: str) -> bool:
+        """Return whether the node of this process has another directory at this path."""
+        path = os.fsdecode(unquote_to_bytes(self.path))
+        return self.differs_from(OutputLocation.of(path, node))
 
-def is_unshared(main: OutputLocation, context: RunContext) -> bool:
-    """Return whether this worker can tell that the main process's directory is not shared."""
-    if main.node != context.node:
-        path = os.fsdecode(unquote_to_bytes(main.path))
-        return main.differs_from(OutputLocation.of(path, context.node))
-    if context.host.startswith("127.") or context.host == loopback():
-        return False  # All nodes are on this machine.
-    # The node may finish alone, so it cannot wait for a comparison. If the checkpoints are on a
-    # disk too, this machine may be the file server.
+
+def needs_copy(main: OutputLocation, context: RunContext) -> bool:
+    """Return whether the job's checkpoints may outlive the main process's directory.
+
+    Its node may finish or be lost alone, so it cannot wait for a comparison with another node.
+    """
     checkpoints = context.checkpoint_dir
-    return main.is_on_disk and (is_address(checkpoints) or not _is_on_disk(checkpoints))
-
-
-def describe_unshared(main: OutputLocation) -> str:
-    """Return the warning for an ``output_dir`` that the nodes do not share."""
-    return (
-        f"warning: the Trainer's output_dir {unquote(main.path)} is not shared, so the result "
-        f"will be on one node's disk (currently that of {main.node}), and is lost with that node; "
-        "put output_dir on storage that all nodes share"
-    )
+    if is_address(checkpoints):
+        return True
+    if not (checkpoints and main.is_on_disk):
+        return False
+    if not _is_on_disk(checkpoints):
+        return True
+    # This machine may be the file server. The other nodes then mount at least that disk.
+    is_one_machine = context.host.startswith("127.") or context.host == loopback()
+    has_peers = context.max_nodes > 1 and not is_one_machine
+    return has_peers and main.device != OutputLocation.of(checkpoints, main.node).device
 
 
 def _is_on_disk(directory: str) -> bool:

@@ -54,7 +54,7 @@ class TrainerLoops:
 
     def __init__(self, loops: Loops, on_close: Callable[[], None], resizable: Resizable) -> None:
         self._loops = loops
-        self._session = session = loops.session
+        self.session = session = loops.session
         self._on_close = on_close
         self._resizable = resizable
         self._epochs: OpenLoop | None = None
@@ -78,7 +78,6 @@ class TrainerLoops:
         self.report_difference = session.resume_check.report_difference
         self.note_caveat = session.resume_check.note_caveat
         self.is_true_on_all = session.group.is_true_on_all
-        self.broadcast = session.group.broadcast
         self.context = session.context
         self.check_settings = loops.check_settings
         self.report_output = session.report_output
@@ -90,11 +89,11 @@ class TrainerLoops:
     @property
     def step(self) -> int:
         """The number of steps that the run has counted."""
-        return self._session.step
+        return self.session.step
 
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""
-        self._session.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
+        self.session.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
 
     def note_missing_best(self, path: str | None) -> None:
         """Record that a resume lacks the best checkpoint, which a better model may yet replace."""
@@ -110,12 +109,12 @@ class TrainerLoops:
         Raises:
             StateError: Unless the user accepts a resume that differs.
         """
-        group = self._session.group
+        group = self.session.group
         missing = group.first(missing, str)
         # A later training may have deleted the file on purpose.
         if missing and not self.is_skipped:
             problem = f"the best checkpoint {missing} is missing, so the best model is lost"
-            if self._session.attached.on_resume_mismatch == "stop":
+            if self.session.attached.on_resume_mismatch == "stop":
                 raise StateError(
                     f"{problem}; the saved training state is intact",
                     hint="restore that checkpoint, or add --on-resume-mismatch alert to continue "
@@ -123,7 +122,7 @@ class TrainerLoops:
                 )
             if group.rank == 0:
                 self.report_difference(f"{problem}; {_KEEP_BEST}")
-                self._session.resume_check.flush()
+                self.session.resume_check.flush()
         return bool(missing)
 
     def open_evaluation(self, loader: DataLoader[Any], name: str) -> Iterator[Any]:
@@ -254,7 +253,7 @@ class TrainerLoops:
         self._loops.start_step()
         if self._groups:
             self._groups.check()
-        session = self._session
+        session = self.session
         step = session.step + 1
         is_skipped = step in self._skipped_steps
         if not prevents_skips:
@@ -272,8 +271,8 @@ class TrainerLoops:
     def step_completed(self, *, irregular: bool = False) -> None:
         """Count a step, and save or stop if that is due. An evaluation makes it ``irregular``."""
         self._attributes.step_ended()
-        self._session.step_work = 1.0  # A step has the same global batch at every world size.
-        is_skipped = self._session.step + 1 in self._skipped_steps
+        self.session.step_work = 1.0  # A step has the same global batch at every world size.
+        is_skipped = self.session.step + 1 in self._skipped_steps
         self._loops.complete_step(irregular=irregular or is_skipped, resumable=True)
 
     def end_epoch(self) -> None:
@@ -303,7 +302,7 @@ class TrainerLoops:
         if not self._epochs:
             self.start()  # A final state needs the position of a loop.
         epochs = self._end_last_epoch(has_uncounted_step)
-        self._session.finish_saving()
+        self.session.finish_saving()
         self._loops.hold_end(epochs, on_all_ranks=True)
         self.close()
 

@@ -9,7 +9,6 @@ import atexit
 import ctypes
 import faulthandler
 import fcntl
-import hashlib
 import importlib
 import io
 import os
@@ -17,15 +16,13 @@ import re
 import signal
 import socket
 import sys
-import tempfile
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import BinaryIO, NoReturn
+from typing import NoReturn
 
-from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, worker_context
 from reknit.worker.device import selection
@@ -49,6 +46,7 @@ from reknit.worker.process.failure import (
     one_line,
 )
 from reknit.worker.process.liveness_lock import hold_as_worker
+from reknit.worker.process.lock_files import open_lock_file
 from reknit.worker.process.preloading import recorder
 from reknit.worker.process.preloading.standby import stand_by
 from reknit.worker.process.script_misuse import print_notice
@@ -258,20 +256,6 @@ def _flush_events() -> None:
     if session and session.bus:
         with suppress(ReknitError):
             session.bus.close(_PUBLISH_TIMEOUT)
-
-
-def open_lock_file(name: str) -> BinaryIO:
-    """Open the file that all workers of this machine find under a name."""
-    key = name.encode(errors="surrogateescape")
-    try:
-        directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
-        own_directory(directory)
-        return (directory / hashlib.sha256(key).hexdigest()[:24]).open("a+b")
-    except OSError as error:
-        raise UsageError(
-            f"the workers need a directory for temporary files: {error}",
-            hint="set TMPDIR to a writable directory",
-        ) from error
 
 
 @contextmanager

@@ -20,8 +20,8 @@ import xxhash
 from reknit._utils import libc
 from reknit._utils.errors import ReknitError
 from reknit.events import WorldChanged, heartbeats
+from reknit.worker.process.lock_files import open_lock_file
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.ring.job.process import open_lock_file
 
 if TYPE_CHECKING:
     from reknit.bus.bus import Bus

@@ -40,11 +40,6 @@ from reknit.worker.integrations.transformers.items import (
     module_owners,
     stateful_attributes,
 )
-from reknit.worker.integrations.transformers.output_location import (
-    OutputLocation,
-    describe_unshared,
-    is_unshared,
-)
 from reknit.worker.integrations.transformers.settings import trainer_settings
 from reknit.worker.integrations.transformers.supported import reject_unsupported
 from reknit.worker.process.metrics import log_scalars
@@ -59,6 +54,7 @@ from reknit.worker.state.loaders import (
 )
 
 from .generations import BufferedGenerations
+from .output import RankOutput
 from .resizing import keep_global_batch
 
 
@@ -170,11 +166,6 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
 
         self._total_steps = 0  # It is known once the first loader has completed a resume.
         files.report_output(self._total_steps, has_ended=False)
-        if loops.context.max_nodes > 1:
-            own = OutputLocation.of(args.output_dir, loops.context.node)
-            main = loops.broadcast(own, OutputLocation, source=0)
-            if not loops.is_true_on_all(not is_unshared(main, loops.context)):
-                loops.report(describe_unshared(main))
 
         self._resumes = resumes = loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step  # The latest one that `State` has counted.
@@ -188,6 +179,8 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
 
         if resumes and args.should_save:
             files.remove_temporary_files()
+        self._output = RankOutput(trainer, loops)
+        if resumes and args.should_save and not self._output.is_copied:
             loops.note_missing_best(files.missing_best(has_ended=False))
         # After the loss of all state, a restart at step 0 cannot be distinguished from a new run.
         may_repeat_steps = (resumes or loops.is_first) and not loops.is_skipped
@@ -396,6 +389,8 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
         """Record that the Trainer has written a checkpoint."""
         if hasattr(self, "_loops"):  # The script may save before its first training.
             self._loops.mark_save()
+        if self._is_training and hasattr(self, "_output"):
+            self._output.after_save()
 
     def _finalize(self, original: Callable[..., Any], call: _compat.Arguments) -> Any:
         """End the loops, before ``original`` replaces the weights with those of the best model."""
@@ -403,6 +398,8 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
         state = self._trainer.state
         has_trained = self._has_run_epoch and not position.finished
         position.finished = True
+        if self._loops.is_skipped:
+            self._output.obtain_best()
         if self._has_run_epoch:
             call.start_time = self._progress.start_time  # The Trainer computes its speed from this.
             # After a skipped training, the script must continue with the same weights as before.
@@ -412,13 +409,18 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
             self._progress.read_clock()
         self._files.report_output(self._total_steps, has_ended=True)
 
-        if has_trained and state.global_step >= state.max_steps:
-            self._files.finish()
+        is_complete = has_trained and state.global_step >= state.max_steps
+        if is_complete:
+            self._files.finish(has_fetched=False)
             self._loops.finish(has_uncounted_step=self._counted_step != state.global_step)
         else:
             # A callback may have stopped for a time limit, and expect to continue later. Unless
             # another training follows, this state is therefore saved only for export.
             self._loops.stop_early()
+        # A download may take long, so it follows the final checkpoint.
+        if not self._loops.is_skipped and self._output.obtain_best() and is_complete:
+            self._files.finish(has_fetched=True)
+        self._output.end_training()
         if self._resumes and self._loops.require_best(self._files.missing_best(has_ended=True)):
             # The Trainer's own resume does the same. Its final cleanup would otherwise fail.
             state.best_model_checkpoint = None

@@ -29,7 +29,7 @@ from reknit.worker.trainer.roles.stored_guards import StoredGuards
 from reknit.worker.trainer.trainer_ring import TrainerRing
 
 from .additions import Additions
-from .shared_directory import SharedDirectory
+from .output import RingOutput
 
 # After these events, all workers take the `TrainerControl` and the attributes of the main process.
 _DECIDING_EVENTS = ("on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save")
@@ -58,6 +58,8 @@ class RingCallbacks:
         ring: TrainerRing,
         decisions: Decisions,
         additions: Additions,
+        *,
+        output: RingOutput,
         on_succession: Callable[[], None],
     ) -> None:
         self.is_resuming = False
@@ -66,7 +68,7 @@ class RingCallbacks:
         self._decisions = decisions
         self._additions = additions
         self._on_succession = on_succession
-        self._directory = SharedDirectory(trainer, ring, decisions)
+        self._output = output
         self._deciding_events = _deciding_events(trainer)
         self._slow_runs = collections.Counter[str]()  # In a row, for each kind of decision.
         self._is_in_slot = False
@@ -94,7 +96,7 @@ class RingCallbacks:
         if event in _PERIODS:
             self._decisions.start_period(f"{state.global_step}/{event}")
         if event == "on_step_end":
-            self._directory.check()
+            self._output.check()
         if event == "on_evaluate":
             self.adopt_metrics("metrics", details["metrics"])
         is_first_log = event == "on_log" and len(state.log_history) == 1

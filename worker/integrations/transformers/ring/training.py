@@ -54,6 +54,7 @@ from .batches import KnownLoss, StepBatches, count_operations, count_tokens
 from .callbacks import RingCallbacks
 from .data import idle_loader, script_loader
 from .evaluation import Evaluations
+from .output import RingOutput
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
@@ -97,6 +98,7 @@ class _RingTraining:
         # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
         self._until_resumed = ExitStack()
         self._decisions = Decisions(ring)
+        self._output = RingOutput(trainer, ring, self._decisions)
         self._has_joined = False
         self._resumes = ring.context.resume
 
@@ -172,7 +174,12 @@ class _RingTraining:
         additions = Additions(trainer, items.values(), ring.context)
         self._additions = items["additions"] = additions
         self._callbacks = RingCallbacks(
-            trainer, ring, self._decisions, additions, self._prepare_directory
+            trainer,
+            ring,
+            self._decisions,
+            additions,
+            output=self._output,
+            on_succession=self._prepare_directory,
         )
         self._declared = ring.declare(items, trainer_settings(trainer))
         modules = [item for item in self._declared.values() if isinstance(item, torch.nn.Module)]
@@ -225,6 +232,7 @@ class _RingTraining:
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
         self._files.protect_later()
+        self._output.take_over()
         self._files.report_output(self._trainer.state.max_steps, has_ended=False)
 
     def _resume(self) -> None:
@@ -328,7 +336,12 @@ class _RingTraining:
             metrics["loss"] = loss * count  # The ring averages, but the Trainer adds its losses.
             return metrics["loss"], metrics
 
-        loop = self._ring.loop
+        loop, state = self._ring.loop, trainer.state
+        # The ring decides on a checkpoint in the step before it, and thus ahead of the Trainer.
+        steps = state.global_step + 1
+        has_interval = trainer.args.save_strategy == "steps" and state.save_steps > 0
+        if has_interval and steps % state.save_steps == 0 and steps < state.max_steps:
+            loop.request_checkpoint(steps)
         self._decisions.start_period(f"{trainer.state.global_step}/slots")
         with self._decisions.local(), wrapped(accelerator, "backward", backward):
             self._additions.stage = "inside step"
@@ -357,6 +370,7 @@ class _RingTraining:
             self._callbacks.take_role()
             with self._decisions.local(), self._files.confirming_role(self._ring.loop.confirm_role):
                 original(*args, **kwargs)
+            self._output.copy.after_save()  # If this process dies here, its successor saves again.
             # Only the saving Trainer updates this field.
             callbacks = json.dumps(state.stateful_callbacks, default=dataclasses.asdict)
             saved: dict[str, Any] = {"callbacks": callbacks}
@@ -364,6 +378,7 @@ class _RingTraining:
                 saved["best"] = state.best_model_checkpoint, self._files.identify_best(None)
             return saved
 
+        self._ring.loop.request_checkpoint(state.global_step)
         if self._decisions.is_local:
             original(*args, **kwargs)
         elif saved := self._decisions.follow_main("save", save):
@@ -386,7 +401,8 @@ class _RingTraining:
         if reason := self._additions.hooks.compare():  # The script may still evaluate the model.
             raise UsageError(reason, hint="the saved state is intact")
         self._callbacks.take_role()
-        self._files.finish()
+        self._files.finish(has_fetched=self._output.copy.obtain_best())
+        self._output.copy.end_training()
 
         # The Trainer would only warn, and the script would save the last weights as the best.
         if trainer.args.load_best_model_at_end and (path := trainer.state.best_model_checkpoint):
@@ -395,8 +411,7 @@ class _RingTraining:
                 raise StateError(
                     f"the best model is missing on {self._ring.context.node}, because {path} was "
                     "written on another node, deleted or replaced",
-                    hint="all nodes must share output_dir; copy that directory there, and repeat "
-                    "the command",
+                    hint="copy that directory to this node, and repeat the command",
                 )
         self._files.report_output(trainer.state.max_steps, has_ended=True)
         call.start_time = self._progress.start_time or call.start_time

@@ -1,0 +1,51 @@
+"""Writes the files of a copy to a local directory."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+
+import xxhash
+
+from .index import CHUNK_BYTES, StoredOutput
+from .store import OutputStore
+
+TEMPORARY_PREFIX = ".reknit-download-"
+
+
+def download_file(store: OutputStore, stored: StoredOutput, path: Path) -> bool:
+    """Create or replace a file atomically. Return False if another writer has been faster."""
+    before = _state(path)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    draft = path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8))
+    try:
+        with draft.open("xb") as file:
+            store.download(stored, file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.utime(draft, ns=(stored.mtime_ns, stored.mtime_ns))
+        if _state(path) != before:
+            return False
+        draft.replace(path)
+        return True
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def has_contents(path: Path, stored: StoredOutput) -> bool:
+    """Return whether a local file is equal to a stored one."""
+    if not path.is_file() or path.stat().st_size != stored.size:
+        return False
+    digest = xxhash.xxh3_128()
+    with path.open("rb") as file:
+        while data := file.read(CHUNK_BYTES):
+            digest.update(data)
+    return digest.hexdigest() == stored.digest
+
+
+def _state(path: Path) -> int | None:
+    try:
+        return path.lstat().st_mtime_ns
+    except FileNotFoundError:
+        return None

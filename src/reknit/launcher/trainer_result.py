@@ -1,0 +1,67 @@
+"""Finds the model that a Trainer has saved, for the summary."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from reknit._utils.errors import ReknitError
+from reknit.checkpoint.outputs.index import OutputIndex, checkpoint_step
+from reknit.checkpoint.outputs.store import OutputStore
+from reknit.checkpoint.storage import LISTING_TIMEOUT, call_within
+from reknit.events import JobSubmitted, TrainerOutput
+
+_WEIGHTS = ("model*.safetensors", "adapter_model.*", "pytorch_model*.bin")
+
+
+@dataclasses.dataclass(frozen=True)
+class TrainerResult:
+    """What this node can see of a Trainer's files.
+
+    Attributes:
+        copy: The run's files in the job's directory, if it has copied them.
+        model: The directory with the saved model, relative to `output_dir`, if there is one.
+        is_visible: Whether a missing `model` means that the Trainer has saved none there.
+    """
+
+    copy: OutputIndex | None = None
+    model: str | None = None
+    is_visible: bool = False
+
+
+def find_result(spec: JobSubmitted, job: str, output: TrainerOutput, since: float) -> TrainerResult:
+    """Look at the copy, or else at the files in `output_dir` that are newer than a Unix time."""
+
+    def find() -> TrainerResult:
+        if spec.checkpoint_dir:
+            first_run = spec.first_run or spec.run
+            store = OutputStore.of(spec.checkpoint_dir, job, first_run, LISTING_TIMEOUT)
+            if copy := next((index for index in store.read() if index.run == spec.run), None):
+                if len(directories := list(filter(None, copy.directories.values()))) > 1:
+                    return TrainerResult(copy)
+                paths = [path for files in directories for path in files]
+                return TrainerResult(copy, _select_model(paths, output), is_visible=True)
+        root = Path(output.directory)
+        files = [file for name in _WEIGHTS for up in ("", "*/") for file in root.glob(up + name)]
+        paths = [os.path.relpath(file, root) for file in files if file.stat().st_mtime >= since]
+        return TrainerResult(None, _select_model(paths, output), is_visible=root.is_dir())
+
+    with suppress(OSError, ReknitError):
+        return call_within(find, output.directory)
+    return TrainerResult()
+
+
+def _select_model(paths: Iterable[str], output: TrainerOutput) -> str | None:
+    """Prefer what the script has saved, then the best checkpoint, and then the latest one."""
+
+    def preference(directory: str) -> tuple[bool, bool, int, int]:
+        step = checkpoint_step(f"{directory}/")
+        is_best = directory == Path(output.best_checkpoint).name
+        return step is None, is_best, step or 0, -len(directory)
+
+    files = map(PurePosixPath, sorted(paths))
+    directories = [str(file.parent) for file in files if any(map(file.match, _WEIGHTS))]
+    return max(directories, key=preference, default=None)
