@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from reknit._utils import msgpack_codec
 from reknit.events import IncidentsCarried, JobSubmitted
 from reknit.job.run.terms import SUPERSEDED
+from reknit.job.status.history_limits import MAX_WORKERS, limit_output
 from reknit.job.status.model import Status
 from reknit.job.status.reporting import report
-from reknit.job.status.stored import MAX_WORKERS, StoredHistory, limit_output
+from reknit.job.status.stored import StoredHistory
 
 from .state import View
 
@@ -19,7 +20,7 @@ from .state import View
 def may_store(status: Status) -> bool:
     """Return whether a run's history may replace that of the earlier terms."""
     spec, end = status.spec, status.finished
-    if spec is None or (end and (end.withdrawn or end.reason == SUPERSEDED)):
+    if spec is None or spec.term is None or (end and (end.withdrawn or end.reason == SUPERSEDED)):
         return False
     # A new run that has not started may yet be withdrawn in favor of the surviving nodes' run.
     may_have_rival = spec.fails_over and not spec.continuation and spec.term != 1

@@ -25,7 +25,8 @@ from reknit.checkpoint.storage import in_thread
 from reknit.events import JobSubmitted
 from reknit.events.subjects import HISTORY_FLUSH, HISTORY_OUTPUT, history_service
 from reknit.job.run.terms import holds_term
-from reknit.job.status.stored import StoredHistory, WriteSchedule, limit_output
+from reknit.job.status.history_limits import WriteSchedule, limit_output
+from reknit.job.status.stored import StoredHistory
 
 from .history_export import carried_incidents, export, may_store, version_of
 from .state import View
@@ -97,7 +98,7 @@ class HistoryKeeper:
         if view is None:
             return
         spec = view.status.spec
-        if spec and spec.has_stored_history and spec.term is not None:
+        if spec and spec.has_stored_history:
             files = await in_thread(HistoryFiles, spec.checkpoint_dir, self.job, self._secrets)
             await self._continue_earlier(files, view, spec)
             if view.status.timeline.lacks_start or view.status.is_abridged:
@@ -111,7 +112,7 @@ class HistoryKeeper:
         """Read the file again whenever the view has lost what only the file has."""
         reader = view.history, spec.run
         if self._read_for != reader:
-            self._found = await in_thread(files.latest, spec.first_run or spec.run, spec.term)
+            self._found = await in_thread(files.latest, spec.first_run or spec.run, spec.term or 0)
             if (view.history, view.status.run) != reader:
                 return
             if found := self._found:

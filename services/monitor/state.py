@@ -34,11 +34,12 @@ from reknit.job.status.cluster import (
     MembershipRecord,
 )
 from reknit.job.status.goodput import summarize
+from reknit.job.status.history_limits import MAX_WORKERS
 from reknit.job.status.messages import HIDDEN
 from reknit.job.status.model import Status
 from reknit.job.status.report import DetailedNodeReport, StatusReport, WorkerReport
 from reknit.job.status.reporting import describe_nodes
-from reknit.job.status.stored import MAX_WORKERS, StoredHistory
+from reknit.job.status.stored import StoredHistory
 
 from .alerting import AlertTimers
 from .history import History

@@ -11,7 +11,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
 from reknit.events.subjects import HISTORY_OUTPUT, history_service
-from reknit.job.status.stored import limit_output, routine_interval
+from reknit.job.status.history_limits import limit_output, routine_interval
 
 _MAX_LINES = 100
 _MAX_LINE_BYTES = 500

@@ -255,6 +255,8 @@ class _Handlers:
         text = with_failure(text, view.history.failure_output.get(name, ""))
         if reply is None and not data:
             detail = "These are its last known lines" if text else "None of its output is known"
+            if not text and view.earlier and view.earlier.output.get(name) == HIDDEN:
+                detail = "Its stored output needs the secret with which it ran, in REKNIT_SECRET"
             text = f"--- The worker's node is unreachable. {detail}. ---\n{text}"
         return text
 

@@ -22,8 +22,8 @@ from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.history_reader import HistoryReader
 from reknit.deploy.service_health import ServiceWatcher
+from reknit.job.status.history_limits import MAX_INTERVAL, MIN_INTERVAL
 from reknit.job.status.model import Status
-from reknit.job.status.stored import MAX_INTERVAL, MIN_INTERVAL
 from reknit.services.monitor.history import History
 from reknit.services.monitor.metrics import Sources
 from reknit.services.monitor.state import StoredView, View

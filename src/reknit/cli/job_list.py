@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from pathlib import Path
 from typing import Any
 
+from reknit._utils.errors import CheckpointError
 from reknit._utils.formats import NewerFormat
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import RUN_RECORDS
@@ -93,10 +93,10 @@ async def _describe_stored_jobs(root: StoragePath) -> list[dict[str, Any]]:
 
 
 async def _describe_stored_job(root: StoragePath, path: StoragePath) -> dict[str, Any]:
-    row: dict[str, Any] = {"job": path.name, "nodes": [], "ended": _LATER_RELEASE, "script": ""}
+    row: dict[str, Any] = {"job": path.name, "nodes": [], "ended": "", "script": ""}
     row |= {"used": 0.0, "bytes": await in_thread(_size_of, path), "path": str(path)}
     reader = HistoryReader(str(root), path.name, secrets=())
-    with contextlib.suppress(NewerFormat):
+    try:
         record = await in_thread(RunRecords(root, path.name).latest)
         ended = "completed" if record and record.has_succeeded else "unfinished"
         if await reader.read() and record and record.run == reader.history.run:
@@ -105,6 +105,10 @@ async def _describe_stored_job(root: StoragePath, path: StoragePath) -> dict[str
         if ended in ("unfinished", "interrupted"):
             row["nodes"] = await reader.live_nodes()
         row.update(ended="" if row["nodes"] else ended, script=record.script if record else "")
+    except NewerFormat:
+        row["ended"] = _LATER_RELEASE
+    except CheckpointError:  # One damaged job must not prevent the listing of the others.
+        row["ended"] = "unreadable"
     return row
 
 

@@ -30,9 +30,10 @@ from reknit.config.settings import Settings
 from reknit.events import JobSubmitted
 from reknit.job.run.failover import CENSUS_SECONDS
 from reknit.job.run.terms import LauncherLease
+from reknit.job.status.history_limits import MIN_INTERVAL
 from reknit.job.status.report import DetailedNodeReport, StatusReport
 from reknit.job.status.reporting import mark_interrupted
-from reknit.job.status.stored import MIN_INTERVAL, StoredHistory
+from reknit.job.status.stored import StoredHistory
 from reknit.security.shared_secret import derive
 
 from .broker_finder import JobNotRunning

@@ -6,9 +6,6 @@ import os
 import secrets
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 _KEY_BYTES = 32
 _NONCE_BYTES = 12  # Random nonces are safe for 2**32 messages, and a job writes 2**18 per month.
@@ -18,6 +15,11 @@ class HistoryKey:
     """An AES-256-GCM key that is derived from a job's secret."""
 
     def __init__(self, job_secret: str) -> None:
+        # A job without a stored history does not pay for these imports.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
+        from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
+        from cryptography.hazmat.primitives.kdf.hkdf import HKDF  # noqa: PLC0415
+
         derivation = HKDF(SHA256(), _KEY_BYTES, salt=None, info=b"reknit history")
         self._cipher = AESGCM(derivation.derive(os.fsencode(job_secret)))
 

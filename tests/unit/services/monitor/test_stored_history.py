@@ -22,8 +22,9 @@ from reknit.events import (
     WorkerExited,
 )
 from reknit.job.run.terms import SUPERSEDED
-from reknit.job.status import stored
-from reknit.job.status.stored import StoredHistory, WriteSchedule, limit_output
+from reknit.job.status import history_limits
+from reknit.job.status.history_limits import WriteSchedule, limit_output
+from reknit.job.status.stored import StoredHistory
 from reknit.services.monitor.dashboard.snapshot import charts, snapshot
 from reknit.services.monitor.history import MAX_CURVES, Series
 from reknit.services.monitor.history_export import carried_incidents, export, may_store
@@ -195,7 +196,7 @@ def test_history_of_a_month_has_a_bounded_size(tmp_path: Path) -> None:
     files(tmp_path, SECRET).store(1, history_of(job))
 
     assert path_of(tmp_path, 1).stat().st_size < 1.5 * 2**20
-    assert len(output) == stored.MAX_WORKERS
+    assert len(output) == history_limits.MAX_WORKERS
     assert lines.endswith(output["spot-4999-0"])
     loss = read(tmp_path).history.charts.curves["loss"]
     assert sum(point.weight for point in loss) == loss[-1].step == 20_000
@@ -211,4 +212,4 @@ def test_writes_of_a_month_are_bounded(is_flapping: bool, most: int) -> None:
             writes.append(now)
     # After the first day, the schedule repeats itself.
     assert len(writes) + 28 * sum(now >= day for now in writes) < most
-    assert schedule.is_due(writes[-1] + stored.MAX_INTERVAL, has_changed=False)
+    assert schedule.is_due(writes[-1] + history_limits.MAX_INTERVAL, has_changed=False)
