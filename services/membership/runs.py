@@ -48,6 +48,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.job import GENERATIONS_PER_LOG
+from reknit.job.run.failover import trains_without_host
 from reknit.job.run.lifecycle import REPLACED, generation_of
 
 from .publications import publication
@@ -177,14 +178,11 @@ def _continue_or_refuse(
 
 
 def _host_losses(memory: RunRemembered, term: int, now: float) -> tuple[HostLoss, ...]:
-    spec, world = memory.spec, memory.world
+    spec = memory.spec
     earlier = spec.continuation.host_losses if spec.continuation else ()
     if not memory.host:
         return earlier
-    has_ring = world is not None and world.mode == "ring" and world.status == "running"
-    nodes = {member.node for member in world.members} if world else set()
-    # A ring trains without a broker, unless it loses a member too.
-    seconds = 0.0 if has_ring and memory.host not in nodes else memory.outage_seconds
+    seconds = 0.0 if trains_without_host(spec, memory.world, memory.host) else memory.outage_seconds
     loss = HostLoss(memory.host, term, now - memory.outage_seconds, seconds)
     return (*earlier, loss)[-_MAX_HOST_LOSSES:]
 

@@ -28,7 +28,7 @@ from typing import Literal
 import msgspec
 
 from reknit._utils.formats import FIRST_FORMAT
-from reknit.events import JobSubmitted
+from reknit.events import JobSubmitted, WorldChanged
 
 from . import terms
 from .retries import as_resumable
@@ -182,3 +182,11 @@ def is_displaced(own: BrokerRecord, latest: BrokerRecord | None, connected_to: s
     if latest is None or latest == own or latest.number < own.number:
         return False
     return connected_to == own.server_name
+
+
+def trains_without_host(spec: JobSubmitted, world: WorldChanged | None, host: str) -> bool:
+    """Return whether a membership keeps training when the node with the broker is lost."""
+    if world is None or any(member.node == host for member in world.members):
+        return False
+    # A takeover restarts the ranks of a script that can resume.
+    return world.status == "running" and (world.mode == "ring" or not spec.known_to_resume)

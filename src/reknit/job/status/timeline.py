@@ -58,6 +58,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.worker import FailureCause
+from reknit.job.run.failover import trains_without_host
 from reknit.job.run.history import describe_report
 
 from .cluster import Cluster
@@ -312,14 +313,18 @@ class Timeline:
         start, node = self.incident, spec.continuation.lost_node
         if world.generation >= spec.generation_base:  # The run had no membership to inherit.
             incident = start
-        elif world.mode != "ring":
-            incident = self._disrupt(at)
-        elif spec.is_lost_with_log(world) or world.status != "running":
-            incident = self._break_ring(at, spec.generation_base)
-        else:  # The node had no worker in the ring, which has kept training without a broker.
+        elif trains_without_host(spec, world, node):
             start.start = start.noticed = at
-            incident = self._break_ring(at, 0)
-            incident.enter("restoring", at)
+            incident = self._open(at)
+            incident.recovered_at = at
+            if self._attempt:
+                self._attempt.recovery = incident
+            else:
+                incident.enter("restoring", at)  # The ring exists.
+        elif world.mode == "ring":
+            incident = self._break_ring(at, spec.generation_base)
+        else:
+            incident = self._disrupt(at)
         if incident is start:
             del start.marks[0]  # The outage is the detection of this failure.
         incident.label("node lost", describe_host_loss(node), node)

@@ -11,6 +11,7 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointRestored,
     Continuation,
+    HostLoss,
     JobScaled,
     JobSubmitted,
     NodeFault,
@@ -21,10 +22,13 @@ from reknit.events import (
 )
 from reknit.events.job import GENERATIONS_PER_LOG
 from reknit.job.run.lifecycle import remember
+from reknit.services.membership.decide import decide
+from reknit.services.membership.state import MembershipState
 from support.membership.fake_cluster import FakeCluster
 from support.membership.lost_log import lose_log
 from support.restart_cluster import Cluster
 from support.samples import SAMPLES
+from support.services.reducer_harness import ReducerHarness
 
 
 def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effect() -> None:
@@ -142,3 +146,17 @@ def test_only_an_unfulfilled_request_for_a_checkpoint_is_repeated(
     lose_log(cluster, "ab")
     cluster.run(3.0)
     assert [event for _, event, _ in cluster.log].count(CheckpointRequested(5)) == repetitions
+
+
+def test_continuation_lists_the_earlier_losses_of_hosts() -> None:
+    earlier = HostLoss("a", 2, 5.0, 1.0)
+    continuation = Continuation(GENERATIONS_PER_LOG, host_losses=(earlier,))
+    spec = JobSubmitted(run="r", script="t.py", term=2, continuation=continuation)
+    service = ReducerHarness(decide, MembershipState("j", "membership"))
+    service.publish(RunRemembered(spec, host="b", outage_seconds=3.0))
+    service.tick(0.25)
+    (continued,) = service.events(JobSubmitted)
+    assert continued.continuation
+    first, second = continued.continuation.host_losses
+    assert first == earlier
+    assert (second.node, second.term, second.seconds) == ("b", 3, 3.0)

@@ -89,8 +89,13 @@ def test_new_run_reports_that_all_nodes_were_lost() -> None:
     assert report["seconds_without_nodes"] == pytest.approx(98, abs=1)
 
 
-@pytest.mark.parametrize("mode", ["ring", "restart"])
-def test_loss_of_a_host_without_a_worker_is_an_incident_and_no_startup(mode: str) -> None:
+@pytest.mark.parametrize(
+    ("mode", "resumes", "keeps_training"),
+    [("ring", True, True), ("restart", True, False), ("restart", False, True)],
+)
+def test_loss_of_a_host_without_a_worker_is_an_incident_and_no_startup(
+    mode: str, resumes: bool, keeps_training: bool
+) -> None:
     old = MonitoredJob("a", fails_over=True, mode=mode)
     old.advance(10)
     new = MonitoredJob("a")
@@ -98,7 +103,9 @@ def test_loss_of_a_host_without_a_worker_is_an_incident_and_no_startup(mode: str
     new.restart_monitor()
     new.tick(18)
     continuation = Continuation(1000, lost_node="spare", outage_seconds=8.0, inherits_world=True)
-    spec = JobSubmitted(run="r1", script="t.py", mode=mode, fails_over=True)
+    spec = JobSubmitted(
+        run="r1", script="t.py", mode=mode, fails_over=True, known_to_resume=resumes
+    )
     new.publish(replace(spec, continuation=continuation), world(1, member("a"), mode=mode))
     new.advance(10)
     new.publish(carried(old))
@@ -106,8 +113,7 @@ def test_loss_of_a_host_without_a_worker_is_an_incident_and_no_startup(mode: str
     report = new.state.report()
     (incident,) = report["incidents"]
     assert (incident["kind"], incident["node"]) == ("node lost", "spare")
-    # Only a ring keeps training without a broker.
-    assert incident["seconds"] == 0 if mode == "ring" else incident["seconds"] >= 8
+    assert incident["seconds"] == 0 if keeps_training else incident["seconds"] >= 8
     startup = {each["phase"]: each["seconds"] for each in report["phases"]}["startup"]
     assert startup < 1
 
