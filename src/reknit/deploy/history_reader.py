@@ -32,7 +32,7 @@ from reknit.job.run.failover import CENSUS_SECONDS
 from reknit.job.run.terms import LauncherLease
 from reknit.job.status.history_limits import MIN_INTERVAL
 from reknit.job.status.report import DetailedNodeReport, StatusReport
-from reknit.job.status.reporting import mark_interrupted
+from reknit.job.status.reporting import mark_interrupted, without_heartbeats
 from reknit.job.status.stored import StoredHistory
 from reknit.security.shared_secret import derive
 
@@ -150,6 +150,9 @@ class HistoryReader:
             )
         if self._was_killed:
             status = replace(status, state="interrupted", reason=_NO_NODES)
+        if status.outcome or status.state == "interrupted":
+            status = without_heartbeats(status)
+        if status.state == "interrupted":
             mark_interrupted(status)
         return status
 
@@ -165,11 +168,11 @@ class HistoryReader:
     def describe_gaps(self) -> str:
         """Explain why messages and output are missing. The result is empty if they are not."""
         if self.found.is_locked:
-            problem = "with another secret" if self.secrets else "and this command has no secret"
+            problem = " with another secret" if self.secrets else ", and this command has no secret"
             return (
-                f"the job's messages and output are encrypted {problem}; set REKNIT_SECRET or "
-                "--secret-file to the secret with which the job ran; without one, only the "
-                "machine that ran it can read them"
+                f"the job's messages and output are encrypted{problem}; set REKNIT_SECRET or "
+                "--secret-file as for the job's nodes; if they had neither, run this command on "
+                "the job's node"
             )
         if self.history.has_lost_messages:
             return "the job's secret has changed, so the earlier messages and output are missing"

@@ -171,7 +171,9 @@ def test_pages_show_a_takeover_and_the_loss_of_all_nodes(sandbox: Sandbox, mode:
     job.kill_node("b")
     page.shows("#state", "interrupted")
     assert result_of(on_laptop(job, "report", "--json"))["state"] == "interrupted"
-    logs = on_laptop(job, "logs")
+    status = result_of(on_laptop(job, "status", "--json"))
+    assert (status["state"], status["progress"]["step_seconds"]) == ("interrupted", None)
+    logs = on_laptop(job, "logs", "--follow")
     assert logs.wait() == 0, logs.shown
     assert set(re.findall(r"greetings from (\w)", logs.shown)) == {"a", "b"}
     open_dashboard(job, page)

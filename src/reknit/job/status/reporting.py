@@ -72,14 +72,21 @@ def status_report(status: Status, liveness: Liveness, now: float) -> StatusRepor
 
 
 def mark_interrupted(summary: StatusReport) -> None:
-    """Show the workers of a job without nodes as lost, and remove its speeds."""
+    """Show the workers of a job without nodes as lost."""
     summary.workers = [
         worker if worker.state in GONE else replace(worker, state="lost", note=summary.reason)
         for worker in summary.workers
     ]
+
+
+def without_heartbeats(summary: StatusReport) -> StatusReport:
+    """Return a copy without the speeds and the snapshots, which only live nodes have."""
     speeds = ("rate", "step_seconds", "seconds_left", "collective_rate", "snapshot_step")
-    summary.progress = replace(summary.progress, **dict.fromkeys(speeds))
-    summary.checkpoint = replace(summary.checkpoint, memory=SnapshotReport(NO_STEP, [], 0))
+    return replace(
+        summary,
+        progress=replace(summary.progress, **dict.fromkeys(speeds)),
+        checkpoint=replace(summary.checkpoint, memory=SnapshotReport(NO_STEP, [], 0)),
+    )
 
 
 def report(status: Status, now: float | None = None) -> StatusReport:

@@ -8,6 +8,7 @@ import threading
 
 import pytest
 from anyio.from_thread import start_blocking_portal
+from msgspec.structs import replace
 
 from harness.waiting import until
 from reknit.bus.reducer_types import ReducerInput
@@ -395,3 +396,27 @@ def test_ledger_line_names_the_steps_that_it_lacks(page, monitor):
     )
     page.shows("#ledger", "489 steps recorded")
     assert "lacks the first 166 steps" in page.text("#ledger")
+
+
+def test_axis_has_room_for_the_labels_of_a_learning_rate(page, monitor):
+    for last, rate in ((5, 0.00012341), (6, 0.00012349)):
+        event = replace(steps(last), first=last, metrics={"learning_rate": rate})
+        monitor.receive(event)
+        monitor.now += 1.0
+    page.shows("#metrics", "0.0001235")
+    label_width = """
+    const plot = document.querySelector("#metrics [role=img]").chart.plot;
+    plot.ctx.font = "12px system-ui, sans-serif";
+    return [plot.ctx.measureText("0.0001235").width + 5, plot.bbox.left / devicePixelRatio];
+    """
+    needed, available = page.driver.execute_script(label_width)
+    assert available >= needed
+
+
+def test_texts_fit_a_ring_and_a_phase_that_has_just_started(page, monitor):
+    heartbeat = WorkerHeartbeat("n-0", 1, generation=1, step=5, committed=5, phase="sync")
+    monitor.portal.call(monitor.views["first"].apply_heartbeat, heartbeat, monitor.now)
+    page.shows("#workers", "sync")
+    assert "0 ms" not in page.text("#workers td:nth-child(3)")
+    open_dialog(page, "#actions :nth-child(2)", "Scale")
+    assert "restart" not in page.text("#dialog")
