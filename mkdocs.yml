@@ -90,8 +90,9 @@ nav:
       - reference/traces.md
       - reference/report.md
       - reference/history.md
+      - reference/output.md
       - reference/stored-formats.md
-      - glossary.md
+      - reference/glossary.md
   - Design:
       - architecture.md
       - design/restart-mode.md
