@@ -272,6 +272,8 @@ class RunSummary:
 
     def _headline(self, verdict: str) -> Line:
         status, is_completed = self.status, self.outcome == "completed"
+        if verdict == "stopped" and not status.finished:
+            verdict = "interrupted"  # As in `reknit status`, because the run stays open.
         text = f"{verdict}: {status.job}"
         if facts := ", ".join(self._facts()):
             text += f" ({facts})"
@@ -341,9 +343,7 @@ class RunSummary:
         """Suggest what to do next. `command` adds flags to the run's command."""
         status, job, finished = self.status, self.status.job, self.status.finished
         selection = job_flags(status)
-        # If the control plane can move, only its last node has the event log for a dashboard.
-        has_dashboard = status.terms and not (status.spec and status.spec.fails_over)
-        commands = [f"`reknit dashboard {selection}`"] if has_dashboard else []
+        commands = [f"`reknit dashboard {selection}`"] if status.terms else []
         is_final = self.outcome == "completed" and not status.unsaved_steps(self.outcome)
         saving = status.saving
         has_weights = saving.step is not None and saving.finite and not saving.is_elsewhere
@@ -448,7 +448,7 @@ def describe_bad_node(node: BadNode) -> str:
 def job_flags(status: Status) -> str:
     """Return the flags that select a job, on any machine if its nodes may all disappear."""
     flags = ["--job", status.job]
-    if status.spec and status.spec.fails_over:
+    if status.spec and status.spec.has_stored_history:
         flags += ["--checkpoint-dir", status.spec.checkpoint_dir]
     return shlex.join(flags)
 

@@ -484,6 +484,7 @@ def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: st
         "2: /c/2"
     )
     assert not list(RunSummary(found, "stopped", "SIGINT").advice(str))
+    assert summary_lines(found, "stopped", "SIGINT")[0].startswith("interrupted: ")
 
 
 @pytest.mark.parametrize(
