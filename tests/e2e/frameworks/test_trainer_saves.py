@@ -85,8 +85,10 @@ def test_lightning_keeps_later_checkpoints_after_a_resume_from_storage(
     sandbox.clean()
     lost.wait(TIMEOUT)
     shutil.rmtree(sandbox.home)
-    for checkpoint in saved_checkpoints(sandbox.directory / "saved", "saves"):
-        if checkpoint.step == 9:
+    saved = saved_checkpoints(sandbox.directory / "saved", "saves")
+    assert any(checkpoint.step % 3 for checkpoint in saved)  # Lightning's saves have caused these.
+    for checkpoint in saved:
+        if checkpoint.step > 6:
             shutil.rmtree(checkpoint.path)
 
     job = launch(sandbox, "lightning", f"wait-11 {fault}")
