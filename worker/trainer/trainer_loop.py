@@ -59,6 +59,7 @@ class TrainerLoop:
         self._has_loaded = False
         data.expected_slots = core.expected_slots
         self.request_checkpoint = loop.request_checkpoint
+        self.expect_pause = loop.expect_pause
         loop.publish_result = self._publish_result
 
     def start(self, steps: Iterator[Step]) -> None:

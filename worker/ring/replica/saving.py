@@ -63,6 +63,7 @@ if TYPE_CHECKING:
 # for the storage. The rest lets the worker exit before it is killed.
 _RING_WAIT_SHARE = 0.5
 _SAVE_WAIT_SHARE = 0.9
+_PAUSE_PER_SNAPSHOT = 20  # A snapshot before a pause makes that pause at most 5% longer.
 _MIN_SNAPSHOT_INTERVAL = 0.1  # This also limits the attempts to take over a node's snapshots.
 _POLL_INTERVAL = 0.05
 # Seconds without progress until a final save that can be retried gives up. A writer looks at the
@@ -171,6 +172,14 @@ class Saving:
     def request_checkpoint(self, steps: int) -> None:
         """Propose a checkpoint of at least this many steps."""
         self._schedule.request_checkpoint(steps)
+
+    def expect_pause(self, seconds: float) -> None:
+        """Make a snapshot due, if it is cheap compared with a pause after the next step.
+
+        A node that is preempted in that pause can save only its snapshot.
+        """
+        if seconds > _PAUSE_PER_SNAPSHOT * self._cost.seconds(self._snapshots.copier.seconds):
+            self._snapshot_due_at = 0.0
 
     @property
     def can_write_base(self) -> bool:

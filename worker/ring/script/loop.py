@@ -383,6 +383,10 @@ class StepLoop:
         """Make the ring save once it has completed this many steps, unless it has done so."""
         self._saving.request_checkpoint(steps)
 
+    def expect_pause(self, seconds: float) -> None:
+        """Announce that no step boundary follows the next step for so long, as in an evaluation."""
+        self._saving.expect_pause(seconds)
+
     def restrict_saving(self, *, prefers_main: bool, is_partial: bool) -> None:
         """Let the main process write the first share, or keep this worker from writing that."""
         if prefers_main:

@@ -12,6 +12,7 @@ import functools
 import json
 import math
 import os
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -101,6 +102,8 @@ class _RingTraining:
         self._output = RingOutput(trainer, ring, self._decisions)
         self._has_joined = False
         self._resumes = ring.context.resume
+        self._epoch_end = 0  # The step with which the current epoch is expected to end.
+        self._evaluation_seconds = math.inf  # Of the latest evaluation.
 
     def run(
         self, original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -265,6 +268,7 @@ class _RingTraining:
             raise unsupported("a subclass that loads a checkpoint that is ahead of the run")
         slots = trainer.args.gradient_accumulation_steps
         call.epoch = call.epochs_trained = epoch
+        self._epoch_end = trainer.state.global_step - done + call.num_update_steps_per_epoch
         call.resume_from_checkpoint = NO_CHECKPOINT if done else None
         call.steps_trained_in_current_epoch = done * slots
         call.start_time = self._progress.start_time
@@ -342,6 +346,8 @@ class _RingTraining:
         has_interval = trainer.args.save_strategy == "steps" and state.save_steps > 0
         if has_interval and steps % state.save_steps == 0 and steps < state.max_steps:
             loop.request_checkpoint(steps)
+        if self._evaluates_after(steps + 1):
+            loop.expect_pause(self._evaluation_seconds)
         self._decisions.start_period(f"{trainer.state.global_step}/slots")
         with self._decisions.local(), wrapped(accelerator, "backward", backward):
             self._additions.stage = "inside step"
@@ -354,8 +360,16 @@ class _RingTraining:
         share = step.metrics.get("counted", 1)  # Of the slots whose losses count.
         return KnownLoss(step.metrics.get("loss", math.nan) / share if share else math.nan, device)
 
+    def _evaluates_after(self, steps: int) -> bool:
+        strategy, interval = self._trainer.args.eval_strategy, self._trainer.state.eval_steps
+        if strategy == "steps":
+            return bool(interval) and steps % interval == 0
+        return strategy == "epoch" and steps == self._epoch_end
+
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        started = time.monotonic()
         metrics = original(*args, **kwargs)
+        self._evaluation_seconds = time.monotonic() - started
         # The metrics may change after `on_evaluate`.
         if metrics is not None and self._has_joined and not self._decisions.is_local:
             self._callbacks.adopt_metrics("result", metrics)

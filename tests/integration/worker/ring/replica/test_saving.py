@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import functools
 import itertools
+import math
 import os
 import tempfile
 import threading
@@ -632,6 +633,16 @@ def test_snapshot_needs_no_storage_if_the_takeover_has_found_no_rollback(
     worker.job.bus = True
     worker.job.latest = lambda kind, _timeout: latest.get(kind)
     assert worker.restore() == 4
+
+
+@pytest.mark.parametrize(("seconds", "steps"), [(math.inf, {1, 6}), (0.0, {1})])
+def test_snapshot_precedes_a_long_pause(ring: Ring, monkeypatch, seconds, steps) -> None:
+    monkeypatch.setattr(CheckpointSchedule, "snapshot_interval", lambda *_: 1000.0)
+    (worker,) = ring.start("a")
+    ring.run(5)
+    worker.saving.expect_pause(seconds)
+    ring.run(2)
+    assert {part.step for part in ring.store.parts().values()} == steps
 
 
 def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch) -> None:
