@@ -322,6 +322,16 @@ def is_link(path: StoragePath) -> bool:
     return isinstance(path, Path) and path.is_symlink()
 
 
+def is_real_directory(path: StoragePath) -> bool:
+    """Return False for a file, and for a symbolic link, which may lead to another job."""
+    return not isinstance(path, Path) or (path.is_dir() and not path.is_symlink())
+
+
+def real_entries(directory: StoragePath) -> list[StoragePath]:
+    """Like `children`, but a file or a symbolic link has none."""
+    return children(directory) if is_real_directory(directory) else []
+
+
 def read_if_exists(path: StoragePath) -> bytes | None:
     """Return the contents of a file, or None if it is missing."""
     try:

@@ -38,7 +38,15 @@ from reknit.checkpoint.lineage import check_not_newer
 from reknit.checkpoint.local_cache import list_checkpoints, local_directory
 from reknit.checkpoint.manifest import BASE, MANIFEST, decode_manifest
 from reknit.checkpoint.outputs.store import OutputStore
-from reknit.checkpoint.storage import StoragePath, call_within, children, is_address, storage_path
+from reknit.checkpoint.storage import (
+    StoragePath,
+    call_within,
+    children,
+    is_address,
+    is_real_directory,
+    real_entries,
+    storage_path,
+)
 from reknit.config.home import Home, JobDirectory
 from reknit.deploy._nats_server_compat import stream_configs
 from reknit.deploy.control_plane import DASHBOARD_PORT_FILE
@@ -207,10 +215,10 @@ def _delete_checkpoints(checkpoint_dir: str, job: str) -> None:
     if is_address(checkpoint_dir):
         _delete_tree(local_directory(checkpoint_dir) / job)
     directory = storage_path(checkpoint_dir) / job
-    if not _is_real_directory(directory):
+    if not is_real_directory(directory):
         return
 
-    for path in filter(_is_real_directory, checkpoint_directories(directory)):
+    for path in filter(is_real_directory, checkpoint_directories(directory)):
         with contextlib.suppress(UnsupportedFormat):  # Its file names are unknown.
             if not has_manifest(path):
                 delete_uncommitted(path)
@@ -220,13 +228,13 @@ def _delete_checkpoints(checkpoint_dir: str, job: str) -> None:
     remove_directory(directory / BASE)
 
     records = directory / RUN_RECORDS
-    if _is_real_directory(records):
+    if is_real_directory(records):
         for parent in (records / name for name in _RECORD_DIRECTORIES):
-            for path in _entries(parent):
+            for path in real_entries(parent):
                 path.unlink(missing_ok=True)
             remove_directory(parent)
     for parent in (records, directory / CLAIMS_DIRECTORY):
-        for path in _entries(parent):
+        for path in real_entries(parent):
             if path.name.partition(".")[0].isdecimal():
                 path.unlink(missing_ok=True)
         remove_directory(parent)
@@ -256,14 +264,5 @@ def _delete_state(job: JobDirectory) -> None:
 
 
 def _delete_tree(directory: Path) -> None:
-    if _is_real_directory(directory):
+    if is_real_directory(directory):
         shutil.rmtree(directory)
-
-
-def _is_real_directory(path: StoragePath) -> bool:
-    """Return False for a file, and for a symbolic link, which may lead to another job."""
-    return not isinstance(path, Path) or (path.is_dir() and not path.is_symlink())
-
-
-def _entries(directory: StoragePath) -> list[StoragePath]:
-    return children(directory) if _is_real_directory(directory) else []

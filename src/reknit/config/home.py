@@ -366,6 +366,11 @@ def read_secret(file: Path) -> str:
     return secret
 
 
+def shared_secret(secret: str, file: str) -> str:
+    """Return the secret of `--secret-file`, or else that of `REKNIT_SECRET`, which may be empty."""
+    return read_secret(Path(file)) if file else secret
+
+
 def secret_check(secret: str, job: str) -> str:
     """Return an HMAC of the job name, with which nodes compare secrets without revealing them.
 

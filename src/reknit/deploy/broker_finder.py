@@ -13,7 +13,6 @@ import math
 import time
 from collections.abc import AsyncIterator
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -33,7 +32,7 @@ from reknit.checkpoint.broker_records import BrokerRecords
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.storage import call_within, in_thread
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home, JobDirectory, read_secret
+from reknit.config.home import Home, JobDirectory, shared_secret
 from reknit.config.hosts import split
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted
@@ -270,8 +269,7 @@ class BrokerFinder:
 
     def _endpoint_of(self, record: BrokerRecord) -> Endpoint:
         job, saved = self._directory.name, self._saved
-        file = self._control.secret_file
-        secret = read_secret(Path(file)) if file else self._control.secret
+        secret = shared_secret(self._control.secret, self._control.secret_file)
         # A running launcher's credentials are certainly valid.
         if saved and (self._directory.is_in_use or not secret):
             scheme = saved.url.partition("://")[0]

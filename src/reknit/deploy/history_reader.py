@@ -14,7 +14,6 @@ import contextlib
 import math
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -25,7 +24,7 @@ from reknit._utils.formatting import format_duration
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.history_files import Found, HistoryFiles
 from reknit.checkpoint.storage import call_with_retries, in_thread, storage_path, trying_to
-from reknit.config.home import JobDirectory, read_secret
+from reknit.config.home import JobDirectory, read_secret, shared_secret
 from reknit.config.settings import Settings
 from reknit.events import JobSubmitted
 from reknit.job.run.failover import CENSUS_SECONDS
@@ -34,6 +33,7 @@ from reknit.job.status.history_limits import MIN_INTERVAL
 from reknit.job.status.report import DetailedNodeReport, StatusReport
 from reknit.job.status.reporting import mark_interrupted, without_heartbeats
 from reknit.job.status.stored import StoredHistory
+from reknit.security.key_file import key_path, read_key
 from reknit.security.shared_secret import derive
 
 from .broker_finder import JobNotRunning
@@ -181,11 +181,15 @@ class HistoryReader:
 
 def job_secrets(settings: Settings, directory: JobDirectory) -> list[str]:
     """Return the secrets that a launcher with these settings could have derived for a job."""
-    control = settings.control
-    shared = [read_secret(Path(control.secret_file)) if control.secret_file else control.secret]
+    shared = [shared_secret(settings.control.secret, settings.control.secret_file)]
     with contextlib.suppress(UsageError):
         shared.append(read_secret(directory.path / "secret"))
-    return [derive(secret, directory.name, "job") for secret in shared if secret]
+    candidates = [derive(secret, directory.name, "job") for secret in shared if secret]
+    if settings.home.secure.exists():
+        with contextlib.suppress(ReknitError):
+            key = read_key(str(key_path(settings.home.secure)))
+            candidates.append(key.for_job(key.secret, directory.name))
+    return candidates
 
 
 async def find_history(settings: Settings) -> HistoryReader | None:

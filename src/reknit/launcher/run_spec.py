@@ -29,7 +29,7 @@ from reknit.config.child_process_env import (
     fields_of,
     to_env,
 )
-from reknit.config.home import Home, JobDirectory, read_secret, secret_check
+from reknit.config.home import Home, JobDirectory, secret_check, shared_secret
 from reknit.config.hosts import HOSTNAME, HostSource, parse_labels, source_of
 from reknit.config.node_options import NodeOptions
 from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
@@ -363,8 +363,7 @@ def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
 def take_secret(settings: Settings) -> str:
     """Return the user's shared secret, if any, and hide `REKNIT_SECRET` from child processes."""
     os.environ.pop("REKNIT_SECRET", None)
-    file = settings.control.secret_file
-    return read_secret(Path(file)) if file else settings.control.secret
+    return shared_secret(settings.control.secret, settings.control.secret_file)
 
 
 def job_secret(shared: str, directory: JobDirectory, key: Key | None, host: str) -> str:

@@ -209,6 +209,7 @@ def test_copy_starts_when_a_node_with_another_directory_joins(sandbox: Sandbox, 
 
     summary = job.wait("b")
     assert "checkpoints export" not in summary
+    assert "failed to copy" not in summary
     job.assert_equals_python(job.download(summary))
     job.on_laptop("rm", "job", "--yes", f"--checkpoint-dir={job.checkpoint_dir}")
     assert not list(sandbox.directory.glob("checkpoints/*"))

@@ -100,6 +100,14 @@ def test_failure_of_a_single_node_is_explained_only_with_the_secret(
     assert (row["job"], row["ended"], row["bytes"]) == ("j", "failed", size)
 
 
+def test_secured_machine_reads_its_own_history_without_a_secret(sandbox: Sandbox) -> None:
+    sandbox.env |= WITHOUT_TORCH | {"MESSAGE": MESSAGE, "LAST_WORDS": LAST_WORDS}
+    flags = "--job=j", "--checkpoint-dir=shared"
+    sandbox.call("secure", "init")
+    sandbox.call("run", *flags, str(sandbox.script("train.py", FAILS)), "exit", code=1)
+    assert LAST_WORDS in sandbox.call("logs", *flags).out
+
+
 def open_dashboard(job: SpotJob, page: Page) -> Command:
     dashboard = on_laptop(job, "dashboard")
     dashboard.until("http://")

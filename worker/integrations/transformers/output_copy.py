@@ -99,7 +99,9 @@ class OutputCopy:
             if part == 0:
                 self._announce(copier.current, self._directory.local)
         started = self._request()
-        if not is_new_run and started.reaches(Stage.CLAIMED, _RESPONSE_TIMEOUT):
+        if is_new_run and parts == 1:
+            return  # There is nothing to download, and no other node waits for the claim.
+        if started.reaches(Stage.CLAIMED, _RESPONSE_TIMEOUT):
             started.reaches(Stage.SAFE, self._max_pause)
 
     def _find_directory(self, used: Copier, own: OutputLocation, *, is_new_run: bool) -> Directory:
@@ -160,12 +162,6 @@ class OutputCopy:
                 f"copied; until then, it is lost with node {self._context.node}"
             )
 
-    @property
-    def has_saved_best(self) -> bool:
-        """Whether this node is known to have the whole best checkpoint, if there is one."""
-        step = self._best_step()
-        return step is None or (step in self._saved_steps and self._parts == 1)
-
     def store_best(self) -> None:
         """Wait until the copy has this node's files of the best checkpoint."""
         if self.is_started:
@@ -192,7 +188,9 @@ class OutputCopy:
 
     def obtain_best(self) -> bool:
         """Call `store_best` and `fetch_best` if only this process needs the best checkpoint."""
-        if not self.is_started or self.has_saved_best:
+        step = self._best_step()
+        has_saved_best = step is None or (step in self._saved_steps and self._parts == 1)
+        if not self.is_started or has_saved_best:
             return False
         try:
             self.store_best()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import threading
 import time
@@ -42,8 +41,7 @@ class _Request(NamedTuple):
     completes: bool = False
 
 
-@dataclasses.dataclass
-class _Failure:
+class _Failure(NamedTuple):
     number: int  # That of the request.
     error: CheckpointError
 

@@ -55,7 +55,9 @@ class LocalFiles:
 
     def scan(self) -> dict[str, Version]:
         """Return the files that may be the run's. See `is_earlier`."""
-        self._foreign |= self._open_for_writing(_other_processes()).keys()
+        # The ranks of another launcher on this machine also write to the Trainer's checkpoints.
+        written = self._open_for_writing(_other_processes())
+        self._foreign |= {path for path in written if checkpoint_step(path) is None}
         return {
             path: _version(status) for path, status in self._statuses() if path not in self._foreign
         }

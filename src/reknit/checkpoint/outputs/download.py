@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 from pathlib import Path
 
 import xxhash
 
-from .index import CHUNK_BYTES, StoredOutput
+from .index import StoredOutput
 from .store import OutputStore
 
 TEMPORARY_PREFIX = ".reknit-download-"
 
 
-def download_file(store: OutputStore, stored: StoredOutput, path: Path) -> bool:
-    """Create or replace a file atomically. Return False if another writer has been faster."""
+def download_file(store: OutputStore, stored: StoredOutput, path: Path) -> None:
+    """Create or replace a file atomically, unless another writer is faster."""
     before = _state(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8))
@@ -25,10 +26,8 @@ def download_file(store: OutputStore, stored: StoredOutput, path: Path) -> bool:
             file.flush()
             os.fsync(file.fileno())
         os.utime(draft, ns=(stored.mtime_ns, stored.mtime_ns))
-        if _state(path) != before:
-            return False
-        draft.replace(path)
-        return True
+        if _state(path) == before:
+            draft.replace(path)
     finally:
         draft.unlink(missing_ok=True)
 
@@ -37,11 +36,8 @@ def has_contents(path: Path, stored: StoredOutput) -> bool:
     """Return whether a local file is equal to a stored one."""
     if not path.is_file() or path.stat().st_size != stored.size:
         return False
-    digest = xxhash.xxh3_128()
     with path.open("rb") as file:
-        while data := file.read(CHUNK_BYTES):
-            digest.update(data)
-    return digest.hexdigest() == stored.digest
+        return hashlib.file_digest(file, xxhash.xxh3_128).hexdigest() == stored.digest
 
 
 def _state(path: Path) -> int | None:

@@ -8,7 +8,6 @@ import re
 import secrets
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future
-from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 import xxhash
@@ -22,7 +21,8 @@ from reknit.checkpoint.storage import (
     RETRY_TIMEOUT,
     StoragePath,
     children,
-    is_link,
+    is_real_directory,
+    real_entries,
     storage_path,
     write_record,
 )
@@ -64,8 +64,8 @@ class OutputStore:
     def of_job(cls, checkpoint_dir: str, job: str) -> list[OutputStore]:
         """Return the copies of all lineages of a job."""
         directory = storage_path(checkpoint_dir) / job
-        paths = _entries(directory / OUTPUTS) if _is_directory(directory) else []
-        return [cls(path) for path in paths if _is_directory(path)]
+        paths = real_entries(directory / OUTPUTS) if is_real_directory(directory) else []
+        return [cls(path) for path in paths if is_real_directory(path)]
 
     def __str__(self) -> str:
         return str(self._directory.parent)
@@ -159,7 +159,7 @@ class OutputStore:
 
     def delete(self) -> None:
         """Delete all copies of the lineage, but no file that reknit did not write."""
-        for path in [*_entries(self._directory), *_entries(self._files)]:
+        for path in [*real_entries(self._directory), *real_entries(self._files)]:
             name = _final_name(path.name)
             if any(kind.fullmatch(name) for kind in (INDEX_NAME, CLAIM_NAME, CHUNK_NAME)):
                 path.unlink(missing_ok=True)
@@ -179,14 +179,6 @@ def _read_index(path: StoragePath) -> OutputIndex:
 def _final_name(name: str) -> str:
     """Return the name that a killed writer would have given to a temporary file."""
     return match[1] if (match := _DRAFT.fullmatch(name)) else name
-
-
-def _is_directory(path: StoragePath) -> bool:
-    return not isinstance(path, Path) or (path.is_dir() and not is_link(path))
-
-
-def _entries(directory: StoragePath) -> list[StoragePath]:
-    return children(directory) if _is_directory(directory) else []
 
 
 def start_connections() -> None:

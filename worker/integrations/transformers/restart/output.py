@@ -53,9 +53,11 @@ class RankOutput:
         end = _ScriptEnd.of(session)
         end.is_training = True
         end.writers |= writers | {0}
-        if writes or group.rank == 0:
-            copy.start(own, part=group.rank, parts=len(end.writers))
-        group.barrier()  # Unlike the script's next collective, this waits long enough.
+        # The other parts belong to the claim of rank 0, so they start afterward.
+        for has_turn in (group.rank == 0, writes and group.rank != 0):
+            if has_turn:
+                copy.start(own, part=group.rank, parts=len(end.writers))
+            group.barrier()  # Unlike the script's next collective, this waits long enough.
 
     def after_save(self) -> None:
         """Copy a checkpoint. Only this method may be called on a single rank, as the Trainer's."""
