@@ -196,8 +196,12 @@ class History:
 
     def prepend(self, earlier: Charts, run: str) -> None:
         """Add the stored part of the training whose current run is `run`. This is idempotent."""
+        curves = earlier.curves
+        if run not in earlier.runs and (sizes := curves.get("workers")):  # The nodes were lost.
+            end = Point(max(earlier.latest, sizes[-1].time), sizes[-1].step, 0, 0, 0)
+            curves = curves | {"workers": [*sizes, end]}
         for own, stored in (
-            (self.curves, earlier.curves),
+            (self.curves, curves),
             (self.logged, earlier.logged),
             (self.evaluations, earlier.evaluations),
         ):
@@ -279,7 +283,9 @@ class History:
         if self.first_recorded_step is None or event.first < self.first_recorded_step:
             self.first_recorded_step = event.first
         micro_batch = status.terms.micro_batch if status.terms else 0
-        self._samples += (step - before) * status.slots * (micro_batch or 1)
+        # The first record of a resumed run does not cover the steps that it has restored.
+        new_count = step - (before if self._samples else max(before, event.first))
+        self._samples += new_count * status.slots * (micro_batch or 1)
         self.curves["samples"].add(time, step, self._samples)
         if event.loss is not None:
             self.curves["loss"].add(time, step, event.loss)

@@ -246,6 +246,8 @@ def _rates(totals: Sequence[Point]) -> list[Point]:
     before = totals[0]
     for point in totals:
         if point.high < before.high:  # Another run or event log has started to count.
+            if point.step <= before.step + 1:  # The job has not trained in between.
+                rates.append(Point(point.time, point.step, 0.0, 0.0, 0.0))
             before = point
         elif (seconds := point.time - before.time) >= MIN_RATE_INTERVAL:
             rate = (point.high - before.high) / seconds

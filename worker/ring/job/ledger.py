@@ -22,6 +22,7 @@ from reknit.job.sampling import step_time_histogram
 from reknit.job.sampling.micro_batch_assignment import covers
 from reknit.worker.process.metrics import recorder
 from reknit.worker.ring.agreement import Commit, ordered_means, owner_of_each_slot
+from reknit.worker.ring.gradients.accumulation import COUNTED
 
 if TYPE_CHECKING:
     from .job import Job
@@ -153,6 +154,7 @@ class Ledger:
             last = commits[-1]
             times = [record.seconds for record in records if record.seconds]
             means = ordered_means([last.proposal.metrics])
+            means.pop(COUNTED, None)
             committed_at = records[-1].committed_at
             event = StepsCommitted(
                 run=self._job.context.run,

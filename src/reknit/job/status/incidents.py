@@ -153,6 +153,14 @@ class Incident:
         self.marks = [mark for mark in self.marks if mark.at <= at]
         self.enter("waiting_for_nodes", at, has_nodes=False)
 
+    def follow(self, earlier: Incident) -> None:
+        """Make the start of a run the recovery from the incident that has ended the earlier run."""
+        self.marks[:0] = [*earlier.marks, Mark("startup", self.start)]
+        self.label(earlier.kind, earlier.cause, earlier.node)
+        self.start, self.noticed = earlier.start, earlier.noticed
+        self.trace_name, self.last_step = earlier.trace_name, earlier.last_step
+        self.saving_before, self.saving_after = earlier.saving_before, earlier.saving_after
+
     def label(self, kind: Kind, cause: str, node: str = "") -> None:
         """Set or correct the explanation."""
         self.kind = kind

@@ -121,6 +121,7 @@ class EarlierTimeline:
     outages: list[tuple[float, float]]
     bad_nodes: list[BadNode]
     term: int | None = None  # The term that has stored it.
+    committed: int = 0  # Ring mode: the highest number of committed steps.
 
 
 @dataclass(slots=True)
@@ -234,6 +235,7 @@ class Timeline:
             self.saving_seconds,
             self._outages,
             [BadNode(**node) for node in self.bad_nodes.values()],
+            committed=self._committed,
         )
 
     def prepend(self, earlier: EarlierTimeline) -> None:
@@ -255,7 +257,12 @@ class Timeline:
                 last.label("preemption", _SUBMITTED_AGAIN)
             last.lose_all_nodes(earlier.until)
         # The start of this log is usually not listed, and then needs no number of its own.
-        offset = last.number + self.incidents[0].is_listed
+        start = self.incidents[0]
+        offset = last.number + start.is_listed
+        if not self._continuation and last.is_listed and not start.is_listed:
+            start.follow(earlier.incidents.pop())
+            if not start.has_first_step:
+                self._committed = max(self._committed, earlier.committed)
         for incident in self.incidents:
             incident.number += offset
         self.incidents[:0] = earlier.incidents

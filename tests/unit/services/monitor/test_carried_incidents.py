@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
-from reknit.events import Alert, Continuation, HostLoss, IncidentsCarried, JobSubmitted
+from reknit.events import AgentJoined, Alert, Continuation, HostLoss, IncidentsCarried, JobSubmitted
 from reknit.job.status import timeline
 from reknit.services.monitor.decide import CARRY_TIMEOUT, RecoveryTrace
 from reknit.services.monitor.history_export import carried_incidents, export
@@ -87,6 +87,11 @@ def test_new_run_reports_that_all_nodes_were_lost() -> None:
     assert [incident["kind"] for incident in report["incidents"]] == ["failure", "node lost"]
     assert report["runs"] == ["r1", "r2"]
     assert report["seconds_without_nodes"] == pytest.approx(98, abs=1)
+
+    new.tick(50)
+    new.publish(AgentJoined(node="a", run="r2", host="h", pid=1, nproc=1))
+    loss = new.state.report()["incidents"][-1]
+    assert loss["seconds"] == pytest.approx(148, abs=1), "it lasts until the new run has a step"
 
 
 @pytest.mark.parametrize(

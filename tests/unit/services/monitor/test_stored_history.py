@@ -26,7 +26,7 @@ from reknit.job.status import history_limits
 from reknit.job.status.history_limits import WriteSchedule, limit_output
 from reknit.job.status.stored import StoredHistory
 from reknit.services.monitor.dashboard.snapshot import charts, snapshot
-from reknit.services.monitor.history import MAX_CURVES, Series
+from reknit.services.monitor.history import MAX_CURVES, History, Series
 from reknit.services.monitor.history_export import carried_incidents, export, may_store
 from support.services.history import member
 from support.services.watched import MonitoredJob
@@ -164,6 +164,14 @@ def test_successor_shows_the_whole_curve_and_the_lost_node() -> None:
     assert page["workers"]["a"]["state"] == "lost"
     assert not page["nodes"]["lost"]["up"]
     assert history_of(new).output == {"a": "last words\n"}
+
+
+def test_curves_show_no_worker_between_two_runs() -> None:
+    old = MonitoredJob("a", "b", fails_over=True, term=1)
+    old.advance(10)
+    history = History()
+    history.prepend(history_of(old).charts, "r2")
+    assert charts(history, 0, float("inf"), 2000)["workers"]["mean"][-2:] == [2, 0]
 
 
 def test_curve_survives_a_clock_that_is_behind() -> None:
