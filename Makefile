@@ -138,7 +138,8 @@ $(STORES)/.ready: $(STAMP)
 
 test-stores: $(STORES)/.ready  ## Install gcsfs under build/, and test it and MinIO, which must be on the PATH
 	$(STORES)/bin/python -P -m pytest -m '' --no-skips \
-		$(addprefix tests/integration/checkpoint/test_,conditional_writes.py store_errors.py)
+		$(addprefix tests/integration/checkpoint/test_,conditional_writes.py store_errors.py) \
+		tests/e2e/frameworks/test_output_copy.py::test_model_outlives_nodes_that_share_only_minio
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.
 CUDA_VENV := build/cuda

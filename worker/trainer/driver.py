@@ -8,19 +8,25 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from reknit._utils.assignment import assigned
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, UsageError
+from reknit.config.child_process_env import worker_context
 from reknit.worker.api import State, open_ring_session
 from reknit.worker.process import current_session, script_runner
-from reknit.worker.process.failure import Left
-from reknit.worker.ring.job.process import TERMINATED
+from reknit.worker.process.failure import Interrupted, Left
+from reknit.worker.ring.job.process import TERMINATED, report_end
 
 from .trainer_ring import TrainerRing
 
 
 @contextmanager
-def trainer_session(state: State | None) -> Iterator[TrainerRing]:
-    """Join the job. On a worker that leaves it, the process ends with this context."""
+def trainer_session(state: State | None, prepare: Callable[[], None]) -> Iterator[TrainerRing]:
+    """Call ``prepare``, and join the job. On a worker that leaves it, the process then ends.
+
+    A `finally` block of the script could otherwise replace the result with this worker's weights.
+    """
+    ring = None
     try:
+        prepare()
         with TrainerRing(open_ring_session(State() if state is None else state)) as ring:
             try:
                 yield ring
@@ -30,10 +36,13 @@ def trainer_session(state: State | None) -> Iterator[TrainerRing]:
                     raise restart from None
                 raise
     except Left as left:
-        # A `finally` block of the script could replace the result with this worker's weights.
         has_trained = current_session.history.has_trained
         # The code 0 would show that the script has run to its end.
         script_runner.exit_interpreter(script_runner.report(left) if has_trained else TERMINATED)
+    except (Interrupted, RefusedByJob, ControlPlaneUnreachable) as error:
+        if ring and ring.has_state:
+            raise
+        script_runner.exit_interpreter(report_end(error, worker_context()))
 
 
 class Decisions:

@@ -33,6 +33,7 @@ class TrainerRing:
 
     def __init__(self, session: RingSession) -> None:
         self.context = session.context
+        self.has_state = False  # Whether `start` has obtained the state of the run.
         self._session = session
 
     def __enter__(self) -> Self:
@@ -92,6 +93,7 @@ class TrainerRing:
         loop = session.create_loop(batches, accumulation, MergeRules(), options, done=done)
         self.loop = TrainerLoop(loop, batches)
         self.loop.start(session.start_loop(loop, lambda _: self.loop.fence.enforce()))
+        self.has_state = True
 
     @property
     def is_main_process(self) -> bool:

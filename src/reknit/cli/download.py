@@ -14,7 +14,7 @@ from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.checkpoint.outputs.download import download_file, has_contents
 from reknit.checkpoint.outputs.index import OutputIndex, StoredOutput, checkpoint_step
 from reknit.checkpoint.outputs.store import OutputStore
-from reknit.checkpoint.storage import trying_to
+from reknit.checkpoint.storage import children, storage_path, trying_to
 from reknit.config.paths import parse_path
 from reknit.config.settings import Settings
 
@@ -69,15 +69,19 @@ def download(
         with trying_to(f"download {path}", hint):
             download_file(store, stored, path)
     size = format_bytes(sum(stored.size for stored in files.values()))
-    output.note(
-        f"downloaded {format_count(len(files), 'file')} ({size}) of run {index.run} to {to}"
-    )
+    text = f"{to} has the {format_count(len(files), 'file')} ({size}) of run {index.run}"
+    output.note(f"{text}; downloaded {len(missing)} of them")
 
 
 def _select(directory: str, job: str, run: str | None) -> tuple[OutputStore, OutputIndex]:
     stores = OutputStore.of_job(directory, job)
     copies = [(store, index) for store in stores for index in store.read()]
     copies.sort(key=lambda copy: copy[1].writer, reverse=True)
+    if not (copies or children(storage_path(directory) / job)):
+        raise UsageError(
+            f"{directory} has no job {job}",
+            hint=f"`reknit status --all --checkpoint-dir {directory}` lists its jobs",
+        )
     if not copies:
         raise UsageError(
             f"job {job} has no copy of an output_dir in {directory}",

@@ -58,7 +58,7 @@ from reknit.deploy.service_health import (
     ping,
     run_service,
 )
-from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobSubmitted
+from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobFinished, JobSubmitted
 from reknit.job.run.failover import BrokerRecord
 from reknit.job.run.retries import as_resumable
 from reknit.job.run.stopping import STORAGE_TIMEOUT, NodeEnd, NodeOutcome, StorageWait, exit_code
@@ -201,8 +201,7 @@ class Launcher:
                 bus, launch.job, joined, console, self._stop, hosts_broker=self._plane.hosts_broker
             )
             if joined.finished:
-                await summary.report_finished_run(run, joined.finished, console)
-                return joined.finished.outcome
+                return await self._conclude_late(run, joined.finished)
             fault = joined.spec.checkpoint_fault or joined.checkpoint_fault
             was_displaced = await self._train(run, replace(joined.spec, checkpoint_fault=fault))
             if not was_displaced or self._stop.requested.is_set():
@@ -214,6 +213,30 @@ class Launcher:
 
         return await self._conclude(run)
 
+    async def _conclude_late(self, run: Participation, end: JobFinished) -> NodeOutcome:
+        """Print the outcome of a run that finished before this node joined, once it is certain."""
+        areas = ("job", "node", "worker", "world", "checkpoint")
+        await run.bus.read(run.on_event, job=run.job, areas=areas, abridged=True)
+        if end.outcome == "completed" and end.main_node and not await run.has_recorded_completion():
+            subscription = await run.bus.follow(run.on_event, job=run.job, areas=("node",))
+            problem = await self._await_main_script(run)
+            await subscription.stop()
+            if problem:
+                outcome, reason = problem
+                self._console.warn(reason)
+                return outcome
+        await summary.report_finished_run(run, end, self._console)
+        return end.outcome
+
+    async def _await_main_script(self, run: Participation) -> tuple[NodeOutcome, str] | None:
+        """Return an outcome and its reason, unless the code after a ring's loop succeeds."""
+        end = await await_main_script(run, self._console)
+        if end == "succeeded":
+            return None
+        is_saved = run.status.saving.saved_step == run.status.reached_step
+        self._can_replace_main = end == "was lost" and is_saved
+        return outcome_without_main(end)
+
     async def _conclude(self, run: Participation) -> NodeOutcome:
         """Wait for the run's outcome after this node's agent has exited, and print it."""
         console = self._console
@@ -223,10 +246,8 @@ class Launcher:
                 # The agent's failure does not count, because the other nodes have finished the run.
                 self._agent_code = 0
             outcome, reason = await determine_outcome(run, self._agent_code)
-        if outcome == "completed" and (end := await await_main_script(run, console)) != "succeeded":
-            outcome, reason = outcome_without_main(end)
-            is_saved = run.status.saving.saved_step == run.status.reached_step
-            self._can_replace_main = end == "was lost" and is_saved
+        if outcome == "completed" and (problem := await self._await_main_script(run)):
+            outcome, reason = problem
         if outcome == "completed" and self._agent_code != RunFailed.exit_code:
             await run.record_completion()
         await summary.update_status_from_storage(run, console)

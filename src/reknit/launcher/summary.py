@@ -101,8 +101,6 @@ async def print_summary(
 
 async def report_finished_run(run: Participation, end: JobFinished, console: Console) -> None:
     """Print the outcome of a run that finished before this node joined it."""
-    areas = ("job", "node", "worker", "world", "checkpoint")
-    await run.bus.read(run.on_event, job=run.job, areas=areas, abridged=True)
     verb = "completed" if end.outcome == "completed" else "finished"
     console.note(
         f"run {end.run} of job {run.job} {verb} before this node joined, so there is nothing to "

@@ -89,6 +89,9 @@ def test_no_node_reports_success_before_the_main_process_has_saved(
     main = marker.name[-1]
     other = launchers["b" if main == "a" else "a"]
     other.until(f"waiting for the rest of the script on {main}")
+    if fault == "none":  # A node that starts now must wait too.
+        other = job.start("c")
+        other.until(f"waiting for the rest of the script on {main}")
 
     if fault == "kill":
         job.kill_node(main)

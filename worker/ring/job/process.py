@@ -129,7 +129,7 @@ def main(
         dry_setup.install()
 
     # No variable keeps the exception, whose traceback would prevent the finalization of files.
-    code = _report(script_runner.run(spec.script, spec.args, module=spec.module), context)
+    code = report_end(script_runner.run(spec.script, spec.args, module=spec.module), context)
     if code == 0 and not current_session.history.has_left:
         inputs.finish()
     script_runner.exit_interpreter(code)
@@ -190,7 +190,7 @@ def _drain() -> None:
         raise SystemExit(TERMINATED)
 
 
-def _report(error: BaseException | None, context: WorkerContext) -> int:
+def report_end(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
     atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
     if isinstance(error, Exception) and (restart := current_session.history.review_error(error)):

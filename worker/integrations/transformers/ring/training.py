@@ -43,6 +43,7 @@ from reknit.worker.integrations.transformers.settings import trainer_settings
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring.gradients.accumulation import COUNTED
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.trainer.driver import Decisions, trainer_session, unsupported
@@ -66,10 +67,13 @@ def train(
     """Call ``original``, the Trainer's ``train``. Only the main process returns from it."""
     if trainer in _running:  # Both `attach` and `--attach` have wrapped this call.
         return original(*args, **kwargs)
-    _reject_unsupported(trainer)
-    ring_slots.apply_to_trainer(trainer)
-    ring_role.end_setup()
-    with trainer_session(state) as ring, ExitStack() as until_end:
+
+    def prepare() -> None:
+        _reject_unsupported(trainer)
+        ring_slots.apply_to_trainer(trainer)
+        ring_role.end_setup()
+
+    with trainer_session(state, prepare) as ring, ExitStack() as until_end:
         _running.append(trainer)
         until_end.callback(_running.clear)
         return _RingTraining(trainer, ring, until_end).run(original, args, kwargs)
@@ -335,7 +339,7 @@ class _RingTraining:
             _compat.set_token_count(trainer, tokens)
             # For example, the mean over a micro-batch without labels is NaN, but has no gradient.
             if trainer.args.logging_nan_inf_filter:
-                metrics["counted"] = is_finite = loss.isfinite()
+                metrics[COUNTED] = is_finite = loss.isfinite()
                 loss = loss.where(is_finite, 0)
             metrics["loss"] = loss * count  # The ring averages, but the Trainer adds its losses.
             return metrics["loss"], metrics
@@ -357,7 +361,7 @@ class _RingTraining:
         self._callbacks.emit_slot_logs()
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics.get("tokens", 0) * count))
-        share = step.metrics.get("counted", 1)  # Of the slots whose losses count.
+        share = step.metrics.get(COUNTED, 1)  # Of the slots whose losses count.
         return KnownLoss(step.metrics.get("loss", math.nan) / share if share else math.nan, device)
 
     def _evaluates_after(self, steps: int) -> bool:

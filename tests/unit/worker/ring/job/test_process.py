@@ -25,7 +25,7 @@ def test_exit_with_an_empty_message_is_not_a_missing_join(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(current_session.history, "has_joined", False)
-    assert process._report(SystemExit(""), Mock(attach=False)) == 1
+    assert process.report_end(SystemExit(""), Mock(attach=False)) == 1
     assert capsys.readouterr().err == "\n"
 
 
