@@ -107,5 +107,6 @@ def report_later_checkpoint(step: int, path: str, report: Callable[[str], None])
     """Notify the user that training starts before the Trainer's latest checkpoint."""
     report(
         f"training starts at step {step}, before the Trainer's checkpoint {path}, because reknit "
-        "has no later state; the steps up to that checkpoint will not delete or replace it"
+        "has no later state; the steps up to that checkpoint will not delete or replace it, but "
+        "the limit on checkpoints applies to it when the training ends"
     )

@@ -361,6 +361,9 @@ def add_metrics(totals: Sums, sums: Sums) -> None:
         totals[name] = total + value, total_weight + weight
 
 
+COUNTED = "slots_with_a_counted_loss"  # A Trainer's own metric, which is not published.
+
+
 def ordered_means(batches: Iterable[Sums]) -> dict[str, float]:
     """Add the metrics of micro-batches in order, and return their means, or NaN for no weight."""
     totals: Sums = {}

@@ -56,6 +56,12 @@ def download(
             hint="add --unfinished to download the files that have arrived",
         )
 
+    if not any(index.directories.values()):
+        raise UsageError(
+            f"run {index.run} of job {job} has written no file to its output_dir",
+            hint="`reknit checkpoints export` writes the weights of its latest checkpoint",
+        )
+
     to = Path(parse_path(str(to))).expanduser()
     files = _destinations(index, to, skip_checkpoints=skip_checkpoints)
     missing = {path: stored for path, stored in files.items() if not has_contents(path, stored)}

@@ -354,7 +354,8 @@ class RunSummary:
         # After `load_best_model_at_end`, the latest weights are not the script's result.
         if is_current and not (output and output.best_checkpoint):
             commands.append(f"`reknit checkpoints export {selection} --to model.safetensors`")
-        if status.spec and result.copy and result.copy.is_complete:
+        copy = result.copy
+        if status.spec and copy and copy.is_complete and any(copy.directories.values()):
             words = ["reknit", "download", "--job", job, "--checkpoint-dir"]
             download = shlex.join([*words, status.spec.checkpoint_dir, "--to", job])
             model = f", with the model in {Path(job, result.model)}" if result.model else ""

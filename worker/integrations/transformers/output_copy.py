@@ -130,7 +130,14 @@ class OutputCopy:
         if self._directory is None:
             return original(*args, **kwargs)
         name = args[0] if args else kwargs.get("output_dir")
-        with self._directory.local.saving_to(Path(name or self._trainer.args.output_dir)):
+        target, local = Path(name or self._trainer.args.output_dir), self._directory.local
+        if not target.resolve().is_relative_to(local.root):
+            warning = (
+                f"warning: {target} is outside output_dir, so the model that is saved there is not "
+                f"copied, and may be lost with node {self._context.node}; save it in {local.root}"
+            )
+            warn_once(warning, warning)
+        with local.saving_to(target):
             return original(*args, **kwargs)
 
     def _request(self, *, has_ended: bool = False) -> Copier:

@@ -25,7 +25,6 @@ LrRule: TypeAlias = Literal["linear", "sqrt"]
 _LR_RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
 
 SQUARED_NORM = "squared_gradient_of_a_slot"  # The metric from which the noise is estimated.
-COUNTED = "slots_with_a_counted_loss"  # A Trainer's own metric, which is not published.
 _SMOOTHING = 0.05  # The weight of the latest step, whose own estimate is very noisy.
 MIN_STEPS_BETWEEN_CHANGES = 20  # The moving averages cover about 1 / _SMOOTHING steps.
 _NORM_CHUNK = 1 << 16  # Converting more elements to fp64 at a time would miss the cache.

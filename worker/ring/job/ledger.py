@@ -21,8 +21,7 @@ from reknit.events import OrderDrawn, SlotNotFinite, StepNotFinite, StepsCommitt
 from reknit.job.sampling import step_time_histogram
 from reknit.job.sampling.micro_batch_assignment import covers
 from reknit.worker.process.metrics import recorder
-from reknit.worker.ring.agreement import Commit, ordered_means, owner_of_each_slot
-from reknit.worker.ring.gradients.accumulation import COUNTED
+from reknit.worker.ring.agreement import COUNTED, Commit, ordered_means, owner_of_each_slot
 
 if TYPE_CHECKING:
     from .job import Job

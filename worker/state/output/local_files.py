@@ -18,6 +18,8 @@ from reknit.checkpoint.outputs.download import TEMPORARY_PREFIX
 from reknit.checkpoint.outputs.index import Version, checkpoint_step
 from reknit.worker.process import native_writers
 
+REPLACED_PREFIX = ".reknit-replaced-"  # For an earlier file that has made way for a download.
+_OWN_PREFIXES = TEMPORARY_PREFIX, REPLACED_PREFIX
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
 
 
@@ -137,7 +139,7 @@ class LocalFiles:
         except (FileNotFoundError, NotADirectoryError, PermissionError):  # Such as lost+found.
             return
         for entry in entries:
-            if entry.path in self._private or entry.name.startswith(TEMPORARY_PREFIX):
+            if entry.path in self._private or entry.name.startswith(_OWN_PREFIXES):
                 continue
             with suppress(FileNotFoundError):
                 if entry.is_dir(follow_symlinks=False):

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from reknit.checkpoint.commit import Fenced, RunRecords
-from reknit.checkpoint.outputs.download import download_file, has_contents
+from reknit.checkpoint.outputs.download import download_file, has_contents, prepend_file
 from reknit.checkpoint.outputs.index import (
     CHUNK_BYTES,
     Files,
@@ -25,8 +25,9 @@ from reknit.checkpoint.outputs.index import (
 )
 from reknit.checkpoint.outputs.store import OutputStore
 from reknit.config.child_process_env import RunContext
+from reknit.worker.process.script_misuse import print_notice
 
-from .local_files import LocalFiles
+from .local_files import REPLACED_PREFIX, LocalFiles
 
 
 @dataclasses.dataclass
@@ -136,15 +137,21 @@ class Mirror:
         version = local.version(path)
         if version == stored.version:
             return
+        file = local.root / path
         first_start = min(self._index.started[directory.disk].values())
-        if version and version.size and version.mtime_ns > max(stored.mtime_ns, first_start):
-            return
         appends = local.open_in_script().get(path)
-        if appends is None:
-            download_file(self._store, stored, local.root / path)
-        elif appends and version and not version.size:  # Its handle must keep its file.
-            with (local.root / path).open("ab") as file:
-                self._store.download(stored, file)
+        if appends:  # The script's handle must keep its file.
+            prepend_file(self._store, stored, file)
+        elif appends is None and not (version and version.size):
+            download_file(self._store, stored, file)
+        elif appends is None and version and version.mtime_ns <= max(stored.mtime_ns, first_start):
+            if version.mtime_ns < first_start and not has_contents(file, stored):
+                # The file precedes the job on this disk, so the copy may be no later version of it.
+                kept = file.rename(
+                    file.with_name(f"{REPLACED_PREFIX}{version.mtime_ns}-{file.name}")
+                )
+                print_notice(f"the run's {path} replaces an earlier file, which is now {kept}")
+            download_file(self._store, stored, file)
 
     def fetch(self, checkpoint: str, directories: Sequence[Directory]) -> bool:
         """Download the missing files of a checkpoint, and return whether there were any."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
+import shutil
+import tempfile
 from pathlib import Path
 
 import xxhash
@@ -30,6 +32,29 @@ def download_file(store: OutputStore, stored: StoredOutput, path: Path) -> None:
             draft.replace(path)
     finally:
         draft.unlink(missing_ok=True)
+
+
+def prepend_file(store: OutputStore, stored: StoredOutput, path: Path) -> None:
+    """Make a log start with its stored version, without replacing the file.
+
+    The lines that only the local file has, such as those of a new node's setup, follow.
+    """
+    with tempfile.TemporaryFile(dir=path.parent, prefix=TEMPORARY_PREFIX) as draft:
+        store.download(stored, draft)
+        draft.seek(0)
+        with path.open("r+b") as file:
+            # This disk may have an earlier or a later version of the same log.
+            shared = 0
+            while (line := file.readline()) and line == draft.readline(len(line)):
+                shared = file.tell()
+            if shared >= stored.size:
+                return
+            file.seek(shared)
+            own = file.read()
+            file.seek(shared)
+            draft.seek(shared)
+            shutil.copyfileobj(draft, file)
+            file.write(own)
 
 
 def has_contents(path: Path, stored: StoredOutput) -> bool:

@@ -43,7 +43,7 @@ from reknit.worker.integrations.transformers.settings import trainer_settings
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.ring.gradients.accumulation import COUNTED
+from reknit.worker.ring.agreement import COUNTED
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.trainer.driver import Decisions, trainer_session, unsupported

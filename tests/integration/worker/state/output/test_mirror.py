@@ -113,6 +113,35 @@ def test_successor_appends_through_a_handle_of_its_setup(tmp_path: Path) -> None
     assert download(tmp_path, "--unfinished") == {"log": "12"}
 
 
+@pytest.mark.parametrize(
+    ("local", "expected"),
+    [
+        ("setup b\n", "setup a\nstep 1\nsetup b\n"),
+        ("setup a\nsetup b\n", "setup a\nstep 1\nsetup b\n"),
+        ("setup a\nstep 1\nstep 2\nsetup b\n", "setup a\nstep 1\nstep 2\nsetup b\n"),
+    ],
+)
+def test_log_keeps_the_lines_of_all_nodes(tmp_path: Path, local: str, expected: str) -> None:
+    Node(tmp_path, "a", 1).write({"log": "setup a\nstep 1\n"}).copy()
+    successor = Node(tmp_path, "b", 2)
+    with (successor.out / "log").open("a") as log:
+        print(local, end="", file=log, flush=True)
+        successor.copy()
+        log.write("end")
+    successor.copy()
+    assert download(tmp_path, "--unfinished") == {"log": expected + "end"}
+
+
+def test_download_keeps_an_earlier_file_of_the_same_name(tmp_path: Path) -> None:
+    Node(tmp_path, "a", 1).write({"results": "new"}).copy()
+    (tmp_path / "b").mkdir()
+    (tmp_path / "b/results").write_text("of another experiment")
+    successor = Node(tmp_path, "b", 2).copy()
+    texts = {path.read_text() for path in successor.out.iterdir()}
+    assert texts == {"new", "of another experiment"}
+    assert download(tmp_path, "--unfinished") == {"results": "new"}
+
+
 def test_replaced_node_changes_nothing(tmp_path: Path) -> None:
     replaced = Node(tmp_path, "a", 2).write({"checkpoint-1/m": "best"}).copy(1)
     Node(tmp_path, "b", 3).write({"model": "result"}).copy(1).mirror.complete()
