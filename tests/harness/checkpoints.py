@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -54,6 +55,11 @@ def readable_checkpoints(root: Path | str, job: str) -> list[Checkpoint]:
     """Like `saved_checkpoints`, but omit those whose metadata cannot be read."""
     listing = list_manifests(storage_path(str(root)), job)
     return [_describe(listed) for listed in listing if listed.manifest is not None]
+
+
+def is_commit_request(request: str, *, step: int) -> bool:
+    """Return whether a line of an object server's log commits the checkpoint of a step."""
+    return bool(re.search(rf"PUT .*/step-0*{step}-.*/manifest.json", request))
 
 
 def _describe(listed: Listed) -> Checkpoint:

@@ -40,7 +40,7 @@ def download(
         bool, Option("--unfinished", help="Accept the files of a run that has not completed.")
     ] = False,
 ) -> None:
-    """Download the files that a Trainer has written to its output_dir.
+    """Download the copy of a Trainer's output_dir.
 
     A job copies these files if its checkpoint directory is an object store, or if its nodes do not
     share output_dir. The command verifies each file, and replaces none that exists, so you can

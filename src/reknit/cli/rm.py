@@ -85,7 +85,7 @@ def rm(
     ] = None,
     yes: Annotated[bool, Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
 ) -> None:
-    """Delete the checkpoints, logs and copied outputs of finished jobs.
+    """Delete the checkpoints, logs and outputs of finished jobs.
 
     The command refuses a job that is running, has a pinned checkpoint, or has data in the format of
     a later release. It keeps files that you have stored next to the checkpoints, and does not

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from harness.checkpoints import readable_checkpoints
 from harness.sandbox import Sandbox
 from support.runs.failover_job import FailoverJob
 
@@ -17,8 +18,7 @@ def test_last_node_writes_a_checkpoint(sandbox: Sandbox, mode: str, lost: str) -
     job.wait_until_training("a", "b", steps=3)
 
     def saved_steps() -> list[int]:
-        manifests = sandbox.directory.glob("checkpoints/job/step-*/manifest.json")
-        return [int(path.parent.name.split("-")[1]) for path in manifests]
+        return [each.step for each in readable_checkpoints(job.checkpoint_dir, job.name)]
 
     step = job.steps()[-1].number
     job.kill_node(lost)

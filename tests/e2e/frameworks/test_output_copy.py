@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from harness.checkpoints import is_commit_request
 from harness.hosts import LOCAL_ADDRESS, Hosts, NoHosts
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
@@ -225,7 +226,7 @@ def test_loss_of_all_nodes_returns_to_the_trainers_checkpoint(
     job.start("a")
 
     def has_saved() -> bool:
-        return any(re.search(r"PUT .*/step-0*8-.*/manifest.json", line) for line in server.seen)
+        return any(is_commit_request(line, step=8) for line in server.seen)
 
     job.wait_on("a", has_saved, "the checkpoint of step 8")
     job.wait_until_training("a")
