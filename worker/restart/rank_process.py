@@ -27,7 +27,13 @@ import msgspec
 from reknit._compat import flight_recorder, torch_internals
 from reknit._utils import printed_tracebacks
 from reknit.config.child_process_env import WORKER, WorkerContext, worker_context
-from reknit.worker.process import agent_channel, dry_setup, input_record, script_runner
+from reknit.worker.process import (
+    agent_channel,
+    appended_files,
+    dry_setup,
+    input_record,
+    script_runner,
+)
 from reknit.worker.process.failure import rank_error
 from reknit.worker.process.preloading import recorder
 from reknit.worker.process.preloading.standby import stand_by
@@ -247,6 +253,7 @@ def _observe_inputs(spec: WorkerSpec, start: agent_channel.Start, args: list[str
     if start.environment.get("RANK") == "0":
         input_record.start(context, spec, args)
         input_record.keep_output(start.output_dir, context)
+        appended_files.watch(context)
     if context.is_probe:
         dry_setup.install()
 

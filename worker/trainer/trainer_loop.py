@@ -7,7 +7,6 @@ makes the decisions for all workers. And only the main process runs the script a
 
 from __future__ import annotations
 
-import atexit
 import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +18,7 @@ from msgspec.structs import replace
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.events import WorkerFinished
-from reknit.worker.process import current_session
+from reknit.worker.process import current_session, script_runner
 from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
 from reknit.worker.ring.between_steps import follow_main, share
 from reknit.worker.ring.script.loop import StepLoop
@@ -285,7 +284,7 @@ class TrainerLoop:
                 job.set_phase("finish")
                 event = replace(event, save_error=wait_for_save())
             if error is None or is_successful_exit(error):
-                atexit.register(publish, event)  # Python first waits for the script's threads.
+                script_runner.last_handlers.append(lambda: publish(event))
             else:
                 publish(replace(event, script_error=one_line(error)))
 

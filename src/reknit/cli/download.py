@@ -44,8 +44,8 @@ def download(
 
     A job copies these files if its checkpoint directory is an object store, or if its nodes do not
     share output_dir. The command verifies each file, and replaces none that exists, so you can
-    repeat it after an interruption. If the run has several output directories, each becomes a
-    subdirectory.
+    repeat it after an interruption. If the run has several output directories, or has saved a
+    model elsewhere, each directory becomes a subdirectory.
     """
     directory, job = locate_job(settings, strict=True)
     with trying_to(f"read the copy of output_dir in {directory}/{job}"):
@@ -107,15 +107,9 @@ def _select(directory: str, job: str, run: str | None) -> tuple[OutputStore, Out
 def _destinations(
     index: OutputIndex, to: Path, *, skip_checkpoints: bool
 ) -> dict[Path, StoredOutput]:
-    # Below the root, no name keeps a `..`.
-    roots = {name: os.path.normpath(Path("/", name)) for name in index.directories}
-    roots = {
-        name: "/" + root.lstrip("/") for name, root in roots.items() if index.directories[name]
-    }
-    parent = os.path.commonpath(list(roots.values()) or ["/"])
     return {
-        to / os.path.relpath(root, parent) / path: stored
-        for name, root in roots.items()
+        to / root / path: stored
+        for name, root in index.layout.items()
         for path, stored in index.directories[name].items()
         if not skip_checkpoints or checkpoint_step(path) is None
     }

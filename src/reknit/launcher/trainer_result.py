@@ -23,7 +23,7 @@ class TrainerResult:
 
     Attributes:
         copy: The run's files in the job's directory, if it has copied them.
-        model: The directory with the saved model, relative to `output_dir`, if there is one.
+        model: The directory of the saved model, relative to a download or else to `output_dir`.
         is_visible: Whether a missing `model` means that the Trainer has saved none there.
     """
 
@@ -40,10 +40,7 @@ def find_result(spec: JobSubmitted, job: str, output: TrainerOutput, since: floa
             first_run = spec.first_run or spec.run
             store = OutputStore.of(spec.checkpoint_dir, job, first_run, LISTING_TIMEOUT)
             if copy := next((index for index in store.read() if index.run == spec.run), None):
-                if len(directories := list(filter(None, copy.directories.values()))) > 1:
-                    return TrainerResult(copy)
-                paths = [path for files in directories for path in files]
-                return TrainerResult(copy, _select_model(paths, output), is_visible=True)
+                return _find_in_copy(copy, output)
         root = Path(output.directory)
         files = [file for name in _WEIGHTS for up in ("", "*/") for file in root.glob(up + name)]
         paths = [os.path.relpath(file, root) for file in files if file.stat().st_mtime >= since]
@@ -52,6 +49,19 @@ def find_result(spec: JobSubmitted, job: str, output: TrainerOutput, since: floa
     with suppress(OSError, ReknitError):
         return call_within(find, output.directory)
     return TrainerResult()
+
+
+def _find_in_copy(copy: OutputIndex, output: TrainerOutput) -> TrainerResult:
+    models = [
+        (root, model)
+        for name, root in copy.layout.items()
+        if (model := _select_model(copy.directories[name], output))
+    ]
+    saved = [(root, model) for root, model in models if checkpoint_step(f"{model}/") is None]
+    candidates = [str(Path(root, model)) for root, model in saved or models]
+    if len(candidates) > 1:  # The script has several results.
+        return TrainerResult(copy)
+    return TrainerResult(copy, next(iter(candidates), None), is_visible=True)
 
 
 def _select_model(paths: Iterable[str], output: TrainerOutput) -> str | None:

@@ -22,7 +22,7 @@ from support.servers.object_server import BUCKET, ObjectServer
 
 MODES = pytest.mark.parametrize("mode", ["ring", "restart"])
 # The others contain times, paths, or pickles, whose bytes depend on the identities of objects.
-EXACT = ("model.safetensors", "late.txt", "unclosed.txt")
+EXACT = ("model.safetensors", "late.txt", "unclosed.txt", "exit.txt")
 _OWN_DISK = 'mount -t tmpfs disk "$0" && cd "$0" && mkdir tmp && TMPDIR="$0/tmp" exec "$@"'
 _CREATE_BUCKET = "import boto3; boto3.client('s3').create_bucket(Bucket='bucket')"
 
@@ -119,7 +119,7 @@ class SpotJob(FailoverJob):
         for path in expected:
             assert actual[path] == expected[path] or not path.endswith(EXACT), path
         # A restart repeats steps. The first evaluation shows that the successors have appended.
-        assert actual["evaluations.txt"].split()[0] == b"4"
+        assert re.match(rb"(setup .*\n)+4\n", actual["evaluations.txt"])
         for launcher in self.launchers.values():
             assert set(re.findall(r"weights \[.*", launcher.shown)) <= {weights}
 
@@ -278,6 +278,26 @@ def test_only_the_files_of_the_run_are_copied(
         (sandbox.directory / "hold").unlink()
         summary = job.wait("a")
     job.assert_equals_python(job.download(summary))
+
+
+@MODES
+@pytest.mark.parametrize("variable", ["MODEL", "MERGED"])
+def test_model_outside_output_dir_is_copied(
+    sandbox: Sandbox, server: ObjectServer, mode: str, variable: str
+) -> None:
+    job = SpotJob(sandbox, mode, steps=12)
+    use_server(job, server)
+    job.variables[variable] = "final"
+    sandbox.open("hurry")
+    job.start("a")
+
+    summary = job.wait("a")
+    assert variable == "MERGED" or "with the model in job/final:" in summary
+    (command,) = re.findall(r"`reknit (download .*)`", summary)
+    job.on_laptop(*shlex.split(command))
+    assert (job.disk("a") / "final/model.safetensors").exists()
+    for name in ("out", "final"):
+        assert contents(job.disk("laptop") / "job" / name) == contents(job.disk("a") / name)
 
 
 @MODES

@@ -4,6 +4,7 @@ Until the file `$CONTROL/hurry` exists, each step takes a second. In restart mod
 equal, so that the weights do not depend on the number of ranks.
 """
 
+import atexit
 import os
 import sys
 import threading
@@ -50,6 +51,11 @@ def write_late():
     (OUT / "late.txt").write_text("from a thread")
 
 
+OUT.mkdir(exist_ok=True)
+if os.environ.get("RANK", "0") == "0":
+    with (OUT / "evaluations.txt").open("a") as file:
+        print("setup", os.environ["NODE"], file=file)
+
 torch.manual_seed(0)
 rows = torch.randn(48, 4) if mode == "ring" else torch.randn(1, 4).repeat(48, 1)
 data = [{"x": x, "labels": x.sum()} for x in rows]
@@ -83,8 +89,14 @@ print("weights", trainer.model.weight.tolist())
 (CONTROL / "trained").touch()
 while (CONTROL / "hold").exists():
     time.sleep(0.05)
-trainer.save_model()
+trainer.save_model(os.environ.get("MODEL"))
+if (merged := os.environ.get("MERGED")) and trainer.is_world_process_zero():
+    from transformers import GPT2Config, GPT2Model
+
+    GPT2Model(GPT2Config(n_layer=1, n_embd=4, n_head=1, vocab_size=8)).save_pretrained(merged)
+    Path(merged, "tokenizer.json").write_text("{}")
 if trainer.is_world_process_zero():
     threading.Thread(target=write_late).start()
+    atexit.register((OUT / "exit.txt").write_text, "from an exit handler")
     unclosed = (OUT / "unclosed.txt").open("w")
     unclosed.write("in a buffer")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,17 +11,16 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from reknit._utils.errors import CheckpointError, ReknitError
 from reknit.checkpoint.outputs.index import Retention, checkpoint_step
-from reknit.checkpoint.storage import call_within, is_address
+from reknit.checkpoint.storage import call_within
 from reknit.config.child_process_env import WorkerContext
-from reknit.config.home import Home
 from reknit.worker.integrations.trainers import wrap
 from reknit.worker.process import script_runner
 from reknit.worker.process.script_misuse import print_notice, warn_once
 from reknit.worker.state.output import copier
 from reknit.worker.state.output.copier import Copier, Stage
-from reknit.worker.state.output.local_files import LocalFiles
 from reknit.worker.state.output.mirror import Directory, Mirror, store_of
 
+from .output_directories import announce, cover_saved_models, find_directory, saving_model
 from .output_location import OutputLocation, needs_copy
 
 _RESPONSE_TIMEOUT = 15.0  # A job can resume from memory during an outage of its storage.
@@ -92,52 +90,26 @@ class OutputCopy:
         trainer, context = self._trainer, self._context
         if copier.current is None:
             copier.current = Copier(Mirror(context, script_runner.started, self._event_log, part))
+            cover_saved_models()
         self._parts = parts
         is_new_run = not (trainer.state.global_step or context.resume or context.attempt)
         if self._directory is None:
-            self._directory = self._find_directory(copier.current, own, is_new_run=is_new_run)
+            self._directory = find_directory(
+                copier.current, trainer.args.output_dir, own, context, is_new_run=is_new_run
+            )
             if part == 0:
-                self._announce(copier.current, self._directory.local)
+                announce(copier.current, self._directory.local)
         started = self._request()
         if is_new_run and parts == 1:
             return  # There is nothing to download, and no other node waits for the claim.
         if started.reaches(Stage.CLAIMED, _RESPONSE_TIMEOUT):
             started.reaches(Stage.SAFE, self._max_pause)
 
-    def _find_directory(self, used: Copier, own: OutputLocation, *, is_new_run: bool) -> Directory:
-        name = os.path.normpath(self._trainer.args.output_dir)
-        for directory in used.directories:
-            if directory.name == name:  # An earlier training has used it.
-                return directory
-        home = Home.at(os.environ.get("REKNIT_HOME", ""))
-        private = [home.root, home.fallback.root]
-        if not is_address(root := self._context.checkpoint_dir):
-            private += [Path(root), Path(root, self._context.job)]
-        local = LocalFiles(Path(name), script_runner.started, private, is_new_run=is_new_run)
-        return Directory(name, own.device if own.is_on_disk else "shared", local)
-
-    def _announce(self, used: Copier, local: LocalFiles) -> None:
-        notice = f"the files that the run writes to {local.root} are copied to "
-        notice += used.mirror.location
-        if local.has_other_files:
-            notice += (
-                "; that directory contains the working directory, so this covers only what the "
-                "Trainer saves, and what its process writes with open(), torch or safetensors"
-            )
-        warn_once(notice, notice)
-
     def _save_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._directory is None:
+        if not self.is_started:
             return original(*args, **kwargs)
-        name = args[0] if args else kwargs.get("output_dir")
-        target, local = Path(name or self._trainer.args.output_dir), self._directory.local
-        if not target.resolve().is_relative_to(local.root):
-            warning = (
-                f"warning: {target} is outside output_dir, so the model that is saved there is not "
-                f"copied, and may be lost with node {self._context.node}; save it in {local.root}"
-            )
-            warn_once(warning, warning)
-        with local.saving_to(target):
+        path = args[0] if args else kwargs.get("output_dir")
+        with saving_model(path or self._trainer.args.output_dir):
             return original(*args, **kwargs)
 
     def _request(self, *, has_ended: bool = False) -> Copier:

@@ -5,7 +5,6 @@ The agent imports this module, so it must not import torch.
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import faulthandler
 import fcntl
@@ -28,6 +27,7 @@ from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerConte
 from reknit.worker.device import selection
 from reknit.worker.leases import weight_files
 from reknit.worker.process import (
+    appended_files,
     cpu_priority,
     current_session,
     dry_setup,
@@ -125,6 +125,7 @@ def main(
         imports.set_inheritable(False)
         recorder.start(imports, directory)
     inputs = input_record.start(context, spec, spec.args)
+    appended_files.watch(context)
     if context.is_probe:
         dry_setup.install()
 
@@ -192,7 +193,8 @@ def _drain() -> None:
 
 def report_end(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
-    atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
+    # The script may have called `join` without a `with` statement.
+    script_runner.last_handlers.append(_flush_events)
     if isinstance(error, Exception) and (restart := current_session.history.review_error(error)):
         current_session.at_script_end.pop_all()  # The next main process ends the run.
         error = restart

@@ -72,6 +72,12 @@ class Copier:
         directories = (directory, retention), *others
         self._submit(_Request(0, generation, parts, directories))
 
+    def include(self, directory: Directory) -> None:
+        """Copy a directory that has no training, from the next request on."""
+        with self._changed:
+            directories = *self._request.directories, (directory, Retention(0, has_ended=True))
+            self._request = self._request._replace(directories=directories)
+
     def _submit(self, request: _Request) -> None:
         with self._changed:
             self._request = request._replace(number=self._request.number + 1)

@@ -16,7 +16,7 @@ import psutil
 
 from reknit.checkpoint.outputs.download import TEMPORARY_PREFIX
 from reknit.checkpoint.outputs.index import Version, checkpoint_step
-from reknit.worker.process import native_writers
+from reknit.worker.process import appended_files, native_writers
 
 REPLACED_PREFIX = ".reknit-replaced-"  # For an earlier file that has made way for a download.
 _OWN_PREFIXES = TEMPORARY_PREFIX, REPLACED_PREFIX
@@ -87,6 +87,10 @@ class LocalFiles:
     def open_in_script(self) -> dict[str, bool]:
         """Return the files that this process is writing, and whether it appends to each."""
         return self._open_for_writing([os.getpid()])
+
+    def has_appended(self, path: str) -> bool:
+        """Return whether this process has appended to a file, and has not rewritten it since."""
+        return str(self.root / path) in appended_files.paths
 
     def flush(self) -> None:
         """Write the buffers of the files that the script has left open, as its exit would."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from reknit.checkpoint.commit import Fenced, RunRecords
-from reknit.checkpoint.outputs.download import download_file, has_contents, prepend_file
+from reknit.checkpoint.outputs.download import download_file, extend_file, has_contents
 from reknit.checkpoint.outputs.index import (
     CHUNK_BYTES,
     Files,
@@ -37,11 +37,13 @@ class Directory:
     Attributes:
         name: The path that the script uses, which is equal on all nodes.
         disk: Is equal for all processes that see the same files.
+        has_logs: False for the directory of a saved model, which a new node does not download.
     """
 
     name: str
     disk: str
     local: LocalFiles
+    has_logs: bool = True
     # The files that the copy and this disk have had in common. Only their absence is a deletion.
     common: set[str] = dataclasses.field(default_factory=set)
     # The versions that this node need not store, because it has inherited or downloaded them.
@@ -126,7 +128,7 @@ class Mirror:
         runs = {self._context.run: self._started} | started.get(directory.disk, {})
         self._index = replace(self._index, started=started | {directory.disk: runs})
         self._publish(directory, {} if self._part else dict(inherited))
-        if not self._part:
+        if directory.has_logs and not self._part:
             for path, stored in inherited.items():
                 if checkpoint_step(path) is None:
                     self._fetch_if_newer(directory, path, stored)
@@ -140,11 +142,15 @@ class Mirror:
         file = local.root / path
         first_start = min(self._index.started[directory.disk].values())
         appends = local.open_in_script().get(path)
+        if appends is False:
+            return
         if appends:  # The script's handle must keep its file.
-            prepend_file(self._store, stored, file)
-        elif appends is None and not (version and version.size):
+            extend_file(self._store, stored, file, is_log=True)
+        elif not (version and version.size):
             download_file(self._store, stored, file)
-        elif appends is None and version and version.mtime_ns <= max(stored.mtime_ns, first_start):
+        elif local.has_appended(path):
+            extend_file(self._store, stored, file, is_log=True)
+        elif version.mtime_ns <= max(stored.mtime_ns, first_start):
             if version.mtime_ns < first_start and not has_contents(file, stored):
                 # The file precedes the job on this disk, so the copy may be no later version of it.
                 kept = file.rename(
@@ -152,6 +158,8 @@ class Mirror:
                 )
                 print_notice(f"the run's {path} replaces an earlier file, which is now {kept}")
             download_file(self._store, stored, file)
+        elif version.size < stored.size:  # The setup may have written the header of a table.
+            extend_file(self._store, stored, file, is_log=False)
 
     def fetch(self, checkpoint: str, directories: Sequence[Directory]) -> bool:
         """Download the missing files of a checkpoint, and return whether there were any."""

@@ -34,10 +34,11 @@ def download_file(store: OutputStore, stored: StoredOutput, path: Path) -> None:
         draft.unlink(missing_ok=True)
 
 
-def prepend_file(store: OutputStore, stored: StoredOutput, path: Path) -> None:
-    """Make a log start with its stored version, without replacing the file.
+def extend_file(store: OutputStore, stored: StoredOutput, path: Path, *, is_log: bool) -> None:
+    """Make a file start with its stored version, without replacing the file.
 
-    The lines that only the local file has, such as those of a new node's setup, follow.
+    In a log, the lines that only the local file has follow, such as those of a new node's setup.
+    Any other file with such lines stays unchanged.
     """
     with tempfile.TemporaryFile(dir=path.parent, prefix=TEMPORARY_PREFIX) as draft:
         store.download(stored, draft)
@@ -47,7 +48,7 @@ def prepend_file(store: OutputStore, stored: StoredOutput, path: Path) -> None:
             shared = 0
             while (line := file.readline()) and line == draft.readline(len(line)):
                 shared = file.tell()
-            if shared >= stored.size:
+            if shared >= stored.size or (line and not is_log):
                 return
             file.seek(shared)
             own = file.read()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -55,7 +56,7 @@ class OutputIndex(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     writer: str
     parts: int = 1
-    # By the value of `output_dir`. A script may have several Trainers.
+    # By the path of each `output_dir`, and of each model that was saved elsewhere.
     directories: dict[str, Files] = {}
     # For each disk and run, when its first script started there, in the nanoseconds of that node.
     started: dict[str, dict[str, int]] = {}
@@ -70,6 +71,18 @@ class OutputIndex(msgspec.Struct, frozen=True, kw_only=True):
                     raise ValueError(f"{path!r} is not a path inside output_dir")
                 if not CHUNK_NAME.fullmatch(f"{stored.key}-0"):
                     raise ValueError(f"{stored.key!r} is not the name of a stored file")
+
+    @property
+    def layout(self) -> dict[str, str]:
+        """The place of each directory that has files, relative to the target of a download."""
+        # Below the root, no name keeps a `..`.
+        roots = {
+            name: os.path.normpath("/" + name.lstrip("/"))
+            for name, files in self.directories.items()
+            if files
+        }
+        parent = os.path.commonpath(list(roots.values()) or ["/"])
+        return {name: os.path.relpath(root, parent) for name, root in roots.items()}
 
     @property
     def keys(self) -> set[str]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import atexit
 import fcntl
 import os
+from functools import partial
 from typing import Any
 
 import xxhash
@@ -134,7 +134,7 @@ class _ScriptEnd:
         fcntl.lockf(self._file, operation, 1, self._offset)
 
     def _on_script_end(self, exit_code: int) -> None:
-        atexit.register(self._finish, exit_code)  # Python first waits for the script's threads.
+        script_runner.last_handlers.append(partial(self._finish, exit_code))
 
     def _finish(self, exit_code: int) -> None:
         session = self._session

@@ -132,6 +132,20 @@ def test_log_keeps_the_lines_of_all_nodes(tmp_path: Path, local: str, expected: 
     assert download(tmp_path, "--unfinished") == {"log": expected + "end"}
 
 
+@pytest.mark.parametrize(
+    ("local", "expected"),
+    [("step,loss\n", "step,loss\n1,0.5\n"), ("step,rate\n", "step,rate\n")],
+)
+def test_rewritten_file_counts_unless_it_is_the_start_of_the_stored_one(
+    tmp_path: Path, local: str, expected: str
+) -> None:
+    first = Node(tmp_path, "a", 1).write({"table": "step,loss\n1,0.5\n"})
+    os.utime(first.out / "table", ns=(earlier := time.time_ns() - SECOND // 2, earlier))
+    first.copy()
+    Node(tmp_path, "b", 2).write({"table": local}).copy()
+    assert download(tmp_path, "--unfinished") == {"table": expected}
+
+
 def test_download_keeps_an_earlier_file_of_the_same_name(tmp_path: Path) -> None:
     Node(tmp_path, "a", 1).write({"results": "new"}).copy()
     (tmp_path / "b").mkdir()

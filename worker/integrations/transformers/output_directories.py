@@ -1,0 +1,91 @@
+"""Selects the directories that a copy covers: each ``output_dir``, and those of saved models."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import wrapt
+
+from reknit.checkpoint.storage import is_address
+from reknit.config.child_process_env import WorkerContext, worker_context
+from reknit.config.home import Home
+from reknit.worker.process import script_runner
+from reknit.worker.process.script_misuse import warn_once
+from reknit.worker.state.output import copier
+from reknit.worker.state.output.copier import Copier
+from reknit.worker.state.output.local_files import LocalFiles
+from reknit.worker.state.output.mirror import Directory
+
+from .output_location import OutputLocation
+
+_MODEL_CLASSES = ("transformers", "PreTrainedModel"), ("peft", "PeftModel")
+
+
+def find_directory(
+    used: Copier, path: str, own: OutputLocation, context: WorkerContext, *, is_new_run: bool
+) -> Directory:
+    """Return the directory of an earlier training with this path, or else a new one."""
+    name = os.path.normpath(path)
+    for directory in used.directories:
+        if directory.name == name:
+            return directory
+    home = Home.at(os.environ.get("REKNIT_HOME", ""))
+    private = [home.root, home.fallback.root, *(each.local.root for each in used.directories)]
+    if not is_address(root := context.checkpoint_dir):
+        private += [Path(root), Path(root, context.job)]
+    local = LocalFiles(Path(name), script_runner.started, private, is_new_run=is_new_run)
+    return Directory(name, own.device if own.is_on_disk else "shared", local)
+
+
+def announce(used: Copier, local: LocalFiles) -> None:
+    """Print once that a directory is copied."""
+    notice = f"the files that the run writes to {local.root} are copied to {used.mirror.location}"
+    if local.has_other_files:
+        notice += (
+            "; that directory contains the working directory, so this covers only what the "
+            "Trainer saves, and what its process writes with open(), torch or safetensors"
+        )
+    warn_once(notice, notice)
+
+
+def cover_saved_models() -> None:
+    """Make the copy cover each later ``save_pretrained`` of a model, such as a merged one."""
+    for module, name in _MODEL_CLASSES:
+        if module in sys.modules:
+            wrapt.wrap_function_wrapper(module, f"{name}.save_pretrained", _save_pretrained)
+
+
+def _save_pretrained(
+    original: Callable[..., Any], _model: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    with saving_model(args[0] if args else kwargs.get("save_directory", ".")):
+        return original(*args, **kwargs)
+
+
+@contextmanager
+def saving_model(path: str | os.PathLike[str]) -> Iterator[None]:
+    """Make the copy cover a directory in which this context saves a model, if it is on a disk."""
+    used, context = copier.current, worker_context()
+    assert used
+    target = Path(path).resolve()
+    directory = next(
+        (each for each in used.directories if target.is_relative_to(each.local.root)), None
+    )
+    if directory is None:
+        # The directory may not exist yet.
+        existing = next(each for each in (target, *target.parents) if each.exists())
+        own = OutputLocation.of(str(existing), context.node)
+        if not own.is_on_disk:
+            yield
+            return
+        directory = find_directory(used, os.fspath(path), own, context, is_new_run=False)
+        directory.has_logs = False
+        announce(used, directory.local)
+        used.include(directory)
+    with directory.local.saving_to(target):
+        yield
