@@ -182,7 +182,7 @@ test-docker: setup  ## Build the image, and test demo-stack and infra/compose.ya
 	$(BIN)/pytest -v tests/compose/check_stack.py
 
 # The default of PYTHON is a list of candidates, so the interpreter of .venv is tested unless PYTHON is given.
-test-wheel: setup  ## Install the wheel in a new environment of PYTHON, and follow the quickstart there
+test-wheel: setup  ## Install from a wheel and from Git in new environments of PYTHON, and follow the quickstart there
 	WHEEL_PYTHON="$(if $(filter file,$(origin PYTHON)),$(BIN)/python,$(PYTHON))" $(BIN)/pytest -s tests/release/check_wheel.py
 
 # VERSIONS selects some of the environments in tests/release/check_versions.py. They use the interpreter of .venv.

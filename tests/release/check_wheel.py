@@ -1,6 +1,6 @@
-"""Installs the wheel in a new environment and follows docs/quickstart.md there.
+"""Installs reknit in new environments, from a wheel and from Git, and follows the quickstart there.
 
-The quickstart's Trainer needs extras, so the script of the guide to `State` takes its place.
+The first test has no extras, so the script of the guide to `State` replaces the Trainer.
 
 `make test-wheel` runs this file.
 
@@ -18,7 +18,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import httpx
@@ -50,33 +50,38 @@ torch.testing.assert_close(model.state_dict(), torch.load("reference.pt"), rtol=
 """
 
 
-@pytest.fixture
-def installed(sandbox: Sandbox) -> Iterator[Sandbox]:
-    """Provide a sandbox whose commands come from a new environment that contains the wheel and its
-    dependencies.
+@pytest.fixture(scope="module", params=["wheel", "git"])
+def install(request: pytest.FixtureRequest) -> Iterator[Callable[[Sandbox, str], None]]:
+    """Provide a function that installs reknit with extras, and makes a sandbox use it.
+
+    Git provides the latest commit, without the changes of the working tree.
     """
-    sandbox.env = {
-        name: value for name, value in sandbox.env.items() if not name.startswith("PYTHON")
-    }
+    env = without_python_variables(os.environ)
     # pytest would keep its own temporary directory, and an environment with torch can have several
     # gigabytes.
     with tempfile.TemporaryDirectory(prefix="wheel-") as path:
         dist, venv = Path(path, "dist"), Path(path, "venv")
-        subprocess.run(
-            [sys.executable, "-m", "build", "--outdir", dist, ROOT], env=sandbox.env, check=True
-        )
-        [wheel] = dist.glob("*.whl")
+        url = f"git+{ROOT.as_uri()}"
+        if request.param == "wheel":
+            build = [sys.executable, "-m", "build", "--outdir", dist, ROOT]
+            subprocess.run(build, env=env, check=True)
+            [url] = [wheel.as_uri() for wheel in dist.glob("*.whl")]
         python = os.environ.get("WHEEL_PYTHON", sys.executable)
-        subprocess.run([python, "-m", "venv", venv], env=sandbox.env, check=True)
-        subprocess.run(
-            [venv / "bin/pip", "install", "-c", ROOT / "constraints.txt", wheel],
-            env=sandbox.env,
-            check=True,
-        )
-        sandbox.env["PATH"] = f"{venv / 'bin'}:{os.defpath}"
-        [package] = call(sandbox, "python", "-c", "import reknit; print(reknit.__file__)").out
-        assert Path(package).is_relative_to(venv)
-        yield sandbox
+        subprocess.run([python, "-m", "venv", venv], env=env, check=True)
+
+        def install_for(sandbox: Sandbox, extras: str) -> None:
+            pip = [venv / "bin/pip", "install", "-q", "-c", ROOT / "constraints.txt"]
+            subprocess.run([*pip, f"reknit{extras} @ {url}"], env=env, check=True)
+            sandbox.env = without_python_variables(sandbox.env)
+            sandbox.env["PATH"] = f"{venv / 'bin'}:{os.defpath}"
+            [package] = call(sandbox, "python", "-c", "import reknit; print(reknit.__file__)").out
+            assert Path(package).is_relative_to(venv)
+
+        yield install_for
+
+
+def without_python_variables(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in env.items() if not name.startswith("PYTHON")}
 
 
 def start(sandbox: Sandbox, *words: str) -> Command:
@@ -102,25 +107,26 @@ def reknit_commands(page: str) -> list[list[str]]:
 
 
 def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
-    installed: Sandbox,
+    sandbox: Sandbox, install: Callable[[Sandbox, str], None]
 ) -> None:
+    install(sandbox, "")
     doctor, _, status, report, dashboard, export = reknit_commands(QUICKSTART)
     run_state, *_ = reknit_commands(STATE_GUIDE)
     source = program(STATE_GUIDE, "train.py").code
-    installed.script("train.py", source)
-    print(call(installed, *doctor).shown)
+    sandbox.script("train.py", source)
+    print(call(sandbox, *doctor).shown)
 
-    job = start(installed, *run_state)
+    job = start(sandbox, *run_state)
     job.until("epoch 2:", TIMEOUT)
-    workers = json.loads("\n".join(call(installed, *status, "--json").out))["workers"]
+    workers = json.loads("\n".join(call(sandbox, *status, "--json").out))["workers"]
     os.kill(workers[-1]["pid"], signal.SIGKILL)
     job.until("from memory", TIMEOUT)
     epochs = job.shown.count(": loss ")
     poll(
-        lambda: "SIGKILL" in call(installed, *report).shown,
+        lambda: "SIGKILL" in call(sandbox, *report).shown,
         "the report of the kill",
     )
-    server = start(installed, *dashboard)
+    server = start(sandbox, *dashboard)
     server.until("http://", TIMEOUT)
     httpx.get(
         re.findall(r"http://\S+", server.shown)[0], trust_env=False, timeout=TIMEOUT
@@ -130,12 +136,33 @@ def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
     poll(lambda: job.shown.count(": loss ") > epochs, "an epoch after the restart")
     job.signal(signal.SIGINT)
     assert job.wait(TIMEOUT) == 128 + signal.SIGINT, job.shown
-    assert "from checkpoint" in call(installed, *run_state).shown
-    call(installed, *export)
-    installed.assert_no_processes()
+    assert "from checkpoint" in call(sandbox, *run_state).shown
+    call(sandbox, *export)
+    sandbox.assert_no_processes()
 
     without_sleep = re.sub(r"time\.sleep\(.*", "pass", source)
-    installed.script("reference.py", without_sleep + SAVE_REFERENCE)
+    sandbox.script("reference.py", without_sleep + SAVE_REFERENCE)
     arguments = run_state[run_state.index("train.py") + 1 :]
-    call(installed, "torchrun", "--standalone", "--nproc-per-node=2", "reference.py", *arguments)
-    call(installed, "python", "-c", COMPARE_WITH_REFERENCE)
+    call(sandbox, "torchrun", "--standalone", "--nproc-per-node=2", "reference.py", *arguments)
+    call(sandbox, "python", "-c", COMPARE_WITH_REFERENCE)
+
+
+def test_attached_trainer_in_a_ring_gives_the_weights_of_python_after_a_kill(
+    sandbox: Sandbox, install: Callable[[Sandbox, str], None]
+) -> None:
+    install(sandbox, "[examples,transformers]")
+    _, run, status, *_ = reknit_commands(QUICKSTART)
+    script = "examples/digits_trainer.py"
+    (sandbox.directory / "examples").mkdir()
+    sandbox.script(script, (ROOT / script).read_text())
+
+    job = start(sandbox, *run)
+    job.until("'loss'", TIMEOUT)
+    workers = json.loads("\n".join(call(sandbox, *status, "--json").out))["workers"]
+    os.kill(workers[-1]["pid"], signal.SIGKILL)
+    assert job.wait(TIMEOUT) == 0, job.shown
+    assert "killed by signal 9" in job.shown
+
+    reference = call(sandbox, "env", "OMP_NUM_THREADS=1", "python", *run[run.index(script) :])
+    [weights] = re.findall(r'"weights": "\w+"', reference.shown)
+    assert weights in job.shown

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import shared_gpu  # noqa: F401 - It lets NCCL accept two workers on one GPU.
 import torch
+from _compat import keep_pinned_memory
 from marks import mark
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
@@ -105,8 +106,7 @@ class AsyncSaver:
 
     def __init__(self):
         self._stager = DefaultStager(StagingOptions(use_shared_memory=False))
-        # In torch 2.11, a stager would free its pinned memory after one save, and fail in the next.
-        self._stager._state_dict_stager.close = lambda: None  # noqa: SLF001
+        keep_pinned_memory(self._stager)
         self._pending = None
 
     def allocate(self, state):
