@@ -115,7 +115,7 @@ def _nondeterminism(view: View) -> Findings:
             AlertType.RUN_NONDETERMINISTIC,
             worker or view.job,
             f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}",
-            _MIXED_WORKERS_HINT if worker else "",
+            "if workers then diverge, give them the same hardware and settings" if worker else "",
         )
 
 

@@ -443,6 +443,8 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
 def _training_line(status: Status, size: str, *, compact: bool) -> str:
     progress = _ring_progress(status)
     step = progress.committed or 0
+    if not step and status.spec and status.spec.resume and status.saving.restored is None:
+        return f"restoring the saved state  {size}"
     total = status.steps
     line = f"step {step}/{total}" if total else f"step {step}"
     epochs = status.terms.epochs if status.terms else 0

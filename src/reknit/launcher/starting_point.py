@@ -124,9 +124,10 @@ def choose_starting_point(
         assert last
         spec = replace(spec, follows_early_end=last.left_loop_early)
         end = "left its training loop early" if last.left_loop_early else "did not complete"
+        edits = describe_edits(files, has_saved=lineage.latest.run == last.run)
         notice = (
             f"the previous run {end}; resuming from {lineage}, checkpoint "
-            f"{lineage.latest.checkpoint}{describe_edits(files)}; {FRESH_START_HINT}"
+            f"{lineage.latest.checkpoint}{edits}; {FRESH_START_HINT}"
         )
     elif listed or automatic or spec.fresh:
         notice = _describe_new_start(spec, listed)
@@ -312,9 +313,15 @@ def check_previous_directory(
     return f"starting at step 0; {message}"
 
 
-def describe_edits(files: Changes) -> str:
-    """Return a phrase for the notice of a resume that names the edited code, if there is any."""
-    return f", with the edited code in {files.edited_code}" if files.code else ""
+def describe_edits(files: Changes, *, has_saved: bool = True) -> str:
+    """Return a phrase for the notice of a resume that names the edited code, if there is any.
+
+    Unless the previous run `has_saved` the state, an edit may have restored the state's code.
+    """
+    if not files.code:
+        return ""
+    reference = "" if has_saved else " (compared with the previous run, which has no checkpoint)"
+    return f", with the edited code in {files.edited_code}{reference}"
 
 
 def _describe_requested_resume(

@@ -326,6 +326,24 @@ def test_live_line_shows_job_state() -> None:
     )
 
 
+def test_resumed_ring_is_not_shown_at_step_0() -> None:
+    resumed = msgspec.structs.replace(submitted(), resume=True)
+    restoring = Status("j")
+    for event in (resumed, registered("w1"), world("w1")):
+        restoring.apply(event, 0.0)
+    assert live_line(restoring) == "restoring the saved state  1 worker"
+    assert live_line(after(restoring, steps(14), 1.0)).startswith("step 15/20")
+
+
+@pytest.mark.parametrize("has_members", [False, True])
+def test_refused_resume_is_no_failure_to_join_a_running_job(has_members: bool) -> None:
+    ring = world("w1") if has_members else world(status="paused")
+    started = WorkerStarted(worker="w2", incarnation=1, node="n", pid=1)
+    refused = msgspec.structs.replace(failed("w2"), error_type="UsageError")
+    found = failures(submitted(), registered("w1"), ring, started, refused, exited("w2"))
+    assert bool(found.in_setup) == has_members
+
+
 def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
     """The membership is left over from a launcher that was killed, and the same command was run
     again.

@@ -182,7 +182,7 @@ class EditWatch:
                     f"run`; to keep {edit.saved}, restore it, or add `--on-resume-mismatch alert`; "
                     f"{RATE_GUIDE}"
                 )
-                return f"{edit.describe(training)}, which the restored state has overwritten", hint
+                return f"{edit.describe(training)}, which a resume does not apply", hint
         for edit in unapplied:
             if not is_deliberate and not _is_size(edit.name):
                 hint = (

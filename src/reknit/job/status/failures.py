@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from dataclasses import dataclass
 
-from reknit._utils.errors import EXTERNAL_EXIT_CODES, ControlPlaneUnreachable
+from reknit._utils.errors import EXTERNAL_EXIT_CODES, ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import format_count
 from reknit.events import (
     Event,
@@ -149,7 +149,10 @@ class Failures:
                 self._joining.pop(event.worker, None)
                 self.in_setup.pop(event.worker, None)
             case WorkerFailed() if self._joining.get(event.worker) == event.incarnation:
-                if event.error_type != ControlPlaneUnreachable.__name__:
+                has_members = cluster.world and cluster.world.members
+                if event.error_type == UsageError.__name__ and not has_members:
+                    del self._joining[event.worker]  # A resume was refused, with its own hint.
+                elif event.error_type != ControlPlaneUnreachable.__name__:
                     self._add_setup_failure(event.worker, failure_line(event))
             case WorkerExited() if not event.expected and event.code > 0:
                 is_joining = self._joining.get(event.worker) == event.incarnation

@@ -54,6 +54,6 @@ class SavingStatus:
             return ""
         problem = f"the checkpoint of step {self.step} contains NaN or Inf"
         if self.last_good is None:
-            return f"{problem}; this run has saved no recent checkpoint with finite weights"
+            return f"{problem}; this run has saved no recent checkpoint without such values"
         step, path = self.last_good
         return f"{problem}; the last good checkpoint is at step {step}: {path}"

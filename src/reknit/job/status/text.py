@@ -82,7 +82,7 @@ def describe_worker_exit(event: WorkerExited) -> str:
 
 def exited_cleanly(event: WorkerExited) -> bool:
     """Return whether an exit was expected and the script did not fail during the shutdown."""
-    if not event.expected:
+    if not event.expected or event.error:
         return False
     return event.code <= 0 or bool(_signal_of(event.code))
 

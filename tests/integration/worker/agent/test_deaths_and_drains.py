@@ -86,7 +86,7 @@ def test_drain_by_signal_waits_for_the_step(make_agent: Make, tmp_path: Path) ->
     assert "drain SIGTERM" in agent.output()
     exited = agent.event(WorkerExited)
     assert (exited.code, exited.expected) == (0, True)
-    assert agent.event(AgentLeft).reason == "requested by a signal"
+    assert agent.event(AgentLeft).reason == "requested by a signal or a preemption notice"
 
 
 @pytest.mark.slow

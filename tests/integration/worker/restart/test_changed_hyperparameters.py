@@ -88,7 +88,7 @@ def test_edited_rate_is_refused_until_it_is_reverted(schedule: str) -> None:
 
 @pytest.mark.parametrize("edit", [{"betas": (0.9, 0.95)}, {"weight_decay": 0.0}, {"period": 30}])
 def test_other_options_are_refused(edit: dict[str, Any]) -> None:
-    with pytest.raises(StateError, match="which the restored state has overwritten"):
+    with pytest.raises(StateError, match="which a resume does not apply"):
         train(interrupted("cosine"), "cosine", **edit)
 
 
@@ -120,7 +120,7 @@ def test_flag_does_not_cover_a_later_edit_of_a_file() -> None:
     job.node.context = replace(job.node.context, new_hyperparameters=True, explicit_run="first")
     with pytest.raises(Failure):
         train(job, fail_at=3)
-    with pytest.raises(StateError, match="which the restored state has overwritten"):
+    with pytest.raises(StateError, match="which a resume does not apply"):
         train(job, lr=0.002)
 
 

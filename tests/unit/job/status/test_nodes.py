@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from reknit.cli import status as status_command
 from reknit.cli.status import node_row
@@ -19,6 +20,7 @@ from reknit.events import (
     JobSubmitted,
     NodeHeartbeat,
     NodeQuarantined,
+    RankError,
     WorkerExited,
     WorkerFinished,
     WorkerLeaving,
@@ -168,6 +170,14 @@ def test_expected_exits_do_not_count_as_restarts() -> None:
             JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end
         )
         assert describe_nodes(status)[0].restarts == 0, before
+
+
+def test_rank_that_has_raised_is_dead_although_it_was_then_stopped() -> None:
+    error = RankError(summary="ValueError: x", traceback="", origin="t.py:1")
+    stopped = exited("a", code=-15, expected=True)
+    before = JobSubmitted(run="r1", script="t.py"), agent_joined("a"), started("a")
+    assert states(status_after(*before, stopped), 0.0)["a-0"] == "finished"
+    assert states(status_after(*before, replace(stopped, error=error)), 0.0)["a-0"] == "dead"
 
 
 def test_quarantine_expires_by_the_broker_clock(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -219,7 +219,7 @@ def test_edited_rate_is_refused_or_applied_after_a_resize(job: ForkedJob, scales
     edited = with_rate(lambda _: 0.03, scales=scales)
     refused = job.run(edited, "abc")
     assert refused.exit_codes == [1, 1, 1], refused.output
-    assert "0.03, which the restored state has overwritten" in refused.output
+    assert "0.03, which a resume does not apply" in refused.output
 
     job.close()
     job.context["new_hyperparameters"] = True
