@@ -34,6 +34,15 @@ PYTHON = LOCATION / "venv/bin/python"
 HOST_NAME = "localhost"
 RING = ("--ring", "--nproc-per-node=2")
 TRAINER_RING = (*RING, "--attach", "--slots=2")
+CHECKPOINT_DIR = "--checkpoint-dir=home/runs"  # With this flag, a job stores its history.
+# A single node copies its output_dir to a local disk only if an earlier node has begun to.
+BEGIN_COPY = """
+import sys
+from reknit.checkpoint.outputs.index import writer_name
+from reknit.checkpoint.outputs.store import OutputStore
+
+OutputStore.of(sys.argv[1], "job", "first").claim(writer_name(0, "first", 0))
+"""
 
 
 class Case(NamedTuple):
@@ -43,11 +52,15 @@ class Case(NamedTuple):
     flags: tuple[str, ...]
     nats: str = ""  # The file with which the job connects to `reknit up`, if it does.
     since: tuple[int, ...] = (0, 4, 0)
+    has_copy: bool = False  # Whether the job copies its output_dir.
 
 
 CASES = {
     "trainer-ring-stream": Case("trainer_with_stream", TRAINER_RING, since=(0, 6, 0)),
     "trainer-ring": Case("trainer", TRAINER_RING, since=(0, 6, 0)),
+    "trainer-copy": Case(
+        "trainer_with_saves", ("--attach", CHECKPOINT_DIR), since=(0, 8, 0), has_copy=True
+    ),
     "trainer": Case("trainer", ("--attach",)),
     "lightning": Case("lightning", ("--attach",)),
     "state": Case("state_loop", ("--nproc-per-node=2",)),
@@ -111,7 +124,7 @@ def run_python(*args: str | Path) -> str:
 
 def run_undisturbed(case: Case) -> list[Any]:
     """Return what the script records in a run without a stop."""
-    directory = LOCATION / "-".join([case.function, *case.flags])
+    directory = LOCATION / "-".join([case.function, *case.flags]).replace("/", "-")
     if not directory.exists():  # Cases can share this run.
         with Job(directory, case) as job:
             job.call("run", "--job=job", *job.arguments)
@@ -133,12 +146,19 @@ def run_until_stopped(job: Job, case: Case) -> list[Any]:
     if case.nats:
         job.arguments.insert(0, f"--nats={case.nats}")
 
-    run = job.start("run", "--job=job", *job.arguments, variables={"STOP_MIDWAY": "1"})
+    flags = ["--job=job"]
+    if case.has_copy:
+        run_python("-c", BEGIN_COPY, job.home / "runs")
+        flags.append("--run-id=first")
+
+    run = job.start("run", *flags, *job.arguments, variables={"STOP_MIDWAY": "1"})
     until_or_exit([run], (job.directory / "midway").exists, "the step at which the job stops")
     run.signal(signal.SIGTERM)
     if run.wait() != 128 + signal.SIGTERM:
         sys.exit(f"the job has not stopped midway:\n{run.shown}")
     events = job.json("events", "--job=job")
+    if case.has_copy:
+        job.call("download", "--job=job", CHECKPOINT_DIR, "--unfinished", "--to=downloaded")
     if case.nats:
         job.call("down", "--force")
     return events
@@ -189,6 +209,8 @@ def add_release(commit: str, names: list[str]) -> None:
         }
         (job.directory / "expected.json").write_text(json.dumps(expected))
         files = ["expected.json", "train.py", "home", *filter(None, [case.nats])]
+        if case.has_copy:
+            files.append("downloaded")
         write_archive(job.directory, files, archive)
         print(f"{archive.relative_to(ROOT)}: {archive.stat().st_size} bytes", flush=True)
 

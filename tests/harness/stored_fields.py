@@ -12,8 +12,10 @@ from msgspec import inspect
 
 from reknit.checkpoint.description import Description, StoredPart
 from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.outputs.index import OutputIndex
 from reknit.events import Event, kind_of
 from reknit.job.run.history import RecordedChange
+from reknit.job.run.inputs import Inputs
 from reknit.job.run.terms import RunRecord
 from reknit.job.status.stored import StoredHistory
 from reknit.security.authority import Authority
@@ -28,6 +30,8 @@ FILES = {
     "certificate authority": Authority,
     "credentials file": Key,
     "history": StoredHistory,
+    "inputs": Inputs,
+    "copy of output_dir": OutputIndex,
 }
 
 

@@ -36,6 +36,7 @@ REMOVED = {
 }
 
 LEASES = [archive for archive in ARCHIVES if archive.endswith("/lease")]
+COPIES = [archive for archive in ARCHIVES if archive.endswith("/trainer-copy")]
 TRAININGS = [archive for archive in ARCHIVES if archive not in LEASES]
 
 
@@ -119,6 +120,24 @@ def test_all_events_are_read(job: StoredJob) -> None:
     kinds = [event["kind"] for event in job.read_events()]
     assert "job.submitted" in kinds
     assert kinds == [event["kind"] for event in job.events]
+
+
+@pytest.mark.parametrize("archive", COPIES)
+def test_copy_and_history_are_read_on_another_machine(job: StoredJob) -> None:
+    def files(name: str) -> dict[Path, bytes]:
+        root = sandbox.directory / name
+        paths = filter(Path.is_file, root.rglob("*"))
+        return {path.relative_to(root): path.read_bytes() for path in paths}
+
+    sandbox = job.sandbox
+    step = max(row["step"] for row in job.call("checkpoints", "ls"))
+    flag = f"--checkpoint-dir={sandbox.home / 'runs'}"
+    sandbox.env["REKNIT_HOME"] = str(sandbox.directory / "other home")
+
+    sandbox.call("download", "--job=job", flag, "--unfinished", "--to=again")
+    assert any(path.name == "model.safetensors" for path in files("again"))
+    assert files("again") == files("downloaded")
+    assert job.call("status", flag)["checkpoint"]["step"] == step
 
 
 @pytest.mark.parametrize("archive", resumed(TRAININGS))

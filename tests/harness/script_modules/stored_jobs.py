@@ -129,7 +129,7 @@ def ring_with_base():
     ring(has_base=True)
 
 
-def trainer(data=DATA, *, has_base=True):
+def trainer(data=DATA, *, has_base=True, save_strategy="no"):
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     class FindOptimizer(TrainerCallback):
@@ -144,13 +144,19 @@ def trainer(data=DATA, *, has_base=True):
         gradient_accumulation_steps=2,
         learning_rate=1e-2,
         logging_steps=4,
-        save_strategy="no",
+        save_strategy=save_strategy,
+        save_steps=2,
+        save_total_limit=1,
         report_to="none",
         disable_tqdm=True,
         use_cpu=True,
     )
     Trainer(model, arguments, train_dataset=data, callbacks=[FindOptimizer()]).train()
     model.record_result()
+
+
+def trainer_with_saves():
+    trainer(save_strategy="steps")
 
 
 def trainer_with_stream():
