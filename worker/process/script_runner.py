@@ -19,8 +19,9 @@ import signal
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
@@ -42,8 +43,8 @@ _CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE, which lags behind `time.time`.
 # A rank calls these with the script's exit code, the latest first. Unlike `atexit` handlers, they
 # run while threads can still be started.
 exit_handlers: list[Callable[[int], None]] = []
-# These run after the script's threads and its `atexit` handlers, the latest first.
-last_handlers: list[Callable[[], None]] = []
+# These run after the script's threads and its `atexit` handlers.
+last_handlers = ExitStack()
 # A rank calls these with the exception that has ended its script. They need not return.
 error_handlers: list[Callable[[BaseException], None]] = []
 # Set once a rank has saved its state for a graceful stop.
@@ -112,7 +113,9 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
     """
     global started  # noqa: PLW0603
     started = time.clock_gettime_ns(_CLOCK_OF_FILES)
-    atexit.register(_run_last_handlers)
+    # The first finalizer registers the exit handler of all, which closes the storage's clients.
+    weakref.finalize(last_handlers, lambda: None)
+    atexit.register(last_handlers.close)
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
     # Later versions evaluate annotations lazily, and this entry would hide them.
@@ -132,11 +135,6 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
             frames = frames.tb_next
         return error.with_traceback(frames)
     return None
-
-
-def _run_last_handlers() -> None:
-    while last_handlers:
-        last_handlers.pop()()
 
 
 def script_directory(script: str, *, module: bool) -> str:

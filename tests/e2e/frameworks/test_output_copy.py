@@ -14,7 +14,7 @@ import pytest
 
 from harness.checkpoints import is_commit_request
 from harness.hosts import LOCAL_ADDRESS, Hosts, NoHosts
-from harness.sandbox import Command, Sandbox
+from harness.sandbox import PRELOAD_VARIABLE, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.framework_jobs import preloading, script_source
 from support.runs.failover_job import FailoverJob
@@ -288,10 +288,19 @@ def test_model_outside_output_dir_is_copied(
     job = SpotJob(sandbox, mode, steps=12)
     use_server(job, server)
     job.variables[variable] = "final"
+    # By default, the script's imports register their exit handlers after reknit's.
+    del job.variables[PRELOAD_VARIABLE]
+    sandbox.env.pop(PRELOAD_VARIABLE, None)
+    (job.disk("a") / "final").mkdir()
+    sandbox.open("hold")
     sandbox.open("hurry")
     job.start("a")
+    job.wait_on("a", (sandbox.directory / "trained").exists, "the training")
+    (foreign := job.disk("a") / "final/of another job").write_text("private")
+    (sandbox.directory / "hold").unlink()
 
     summary = job.wait("a")
+    foreign.unlink()
     assert variable == "MERGED" or "with the model in job/final:" in summary
     (command,) = re.findall(r"`reknit (download .*)`", summary)
     job.on_laptop(*shlex.split(command))

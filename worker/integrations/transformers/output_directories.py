@@ -23,29 +23,37 @@ from reknit.worker.state.output.mirror import Directory
 
 from .output_location import OutputLocation
 
-_MODEL_CLASSES = ("transformers", "PreTrainedModel"), ("peft", "PeftModel")
+_SAVING_CLASSES = (
+    ("transformers", "PreTrainedModel"),
+    ("transformers", "PreTrainedTokenizerBase"),  # It writes from native code.
+    ("peft", "PeftModel"),
+)
 
 
 def find_directory(
     used: Copier, path: str, own: OutputLocation, context: WorkerContext, *, is_new_run: bool
 ) -> Directory:
-    """Return the directory of an earlier training with this path, or else a new one."""
+    """Return the ``output_dir`` of an earlier training with this path, or else a new one."""
     name = os.path.normpath(path)
     for directory in used.directories:
-        if directory.name == name:
+        if directory.name == name and directory.local.has_trainer:
             return directory
+    local = LocalFiles(Path(name), script_runner.started, _private(context), is_new_run=is_new_run)
+    return Directory(name, own.device if own.is_on_disk else "shared", local)
+
+
+def _private(context: WorkerContext) -> list[Path]:
     home = Home.at(os.environ.get("REKNIT_HOME", ""))
-    private = [home.root, home.fallback.root, *(each.local.root for each in used.directories)]
+    private = [home.root, home.fallback.root]
     if not is_address(root := context.checkpoint_dir):
         private += [Path(root), Path(root, context.job)]
-    local = LocalFiles(Path(name), script_runner.started, private, is_new_run=is_new_run)
-    return Directory(name, own.device if own.is_on_disk else "shared", local)
+    return private
 
 
 def announce(used: Copier, local: LocalFiles) -> None:
     """Print once that a directory is copied."""
     notice = f"the files that the run writes to {local.root} are copied to {used.mirror.location}"
-    if local.has_other_files:
+    if local.has_trainer and local.has_other_files:
         notice += (
             "; that directory contains the working directory, so this covers only what the "
             "Trainer saves, and what its process writes with open(), torch or safetensors"
@@ -54,8 +62,8 @@ def announce(used: Copier, local: LocalFiles) -> None:
 
 
 def cover_saved_models() -> None:
-    """Make the copy cover each later ``save_pretrained`` of a model, such as a merged one."""
-    for module, name in _MODEL_CLASSES:
+    """Make the copy cover each later ``save_pretrained`` of a model or a tokenizer."""
+    for module, name in _SAVING_CLASSES:
         if module in sys.modules:
             wrapt.wrap_function_wrapper(module, f"{name}.save_pretrained", _save_pretrained)
 
@@ -83,9 +91,14 @@ def saving_model(path: str | os.PathLike[str]) -> Iterator[None]:
         if not own.is_on_disk:
             yield
             return
-        directory = find_directory(used, os.fspath(path), own, context, is_new_run=False)
-        directory.has_logs = False
-        announce(used, directory.local)
+        private = [*_private(context), *(each.local.root for each in used.directories)]
+        local = LocalFiles(
+            target, script_runner.started, private, is_new_run=False, has_trainer=False
+        )
+        directory = Directory(os.path.normpath(path), own.device, local)
+        announce(used, local)
         used.include(directory)
     with directory.local.saving_to(target):
         yield
+    if not directory.local.has_trainer:
+        used.update_during_training()

@@ -68,7 +68,7 @@ class Copier:
         self, directory: Directory, retention: Retention, generation: int, parts: int
     ) -> None:
         """Start to copy the changes of a directory. See `Mirror.claim` for the numbers."""
-        others = [pair for pair in self._request.directories if pair[0] is not directory]
+        others = [pair for pair in self._request.directories if pair[0].name != directory.name]
         directories = (directory, retention), *others
         self._submit(_Request(0, generation, parts, directories))
 
@@ -77,6 +77,12 @@ class Copier:
         with self._changed:
             directories = *self._request.directories, (directory, Retention(0, has_ended=True))
             self._request = self._request._replace(directories=directories)
+
+    def update_during_training(self) -> None:
+        """Start to copy all changes. After a training, `finish` does, and skips temporary files."""
+        _, retention = self._request.directories[0]
+        if not retention.has_ended:
+            self._submit(self._request)
 
     def _submit(self, request: _Request) -> None:
         with self._changed:

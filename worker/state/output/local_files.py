@@ -7,7 +7,7 @@ import io
 import os
 import stat
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -22,26 +22,36 @@ REPLACED_PREFIX = ".reknit-replaced-"  # For an earlier file that has made way f
 _OWN_PREFIXES = TEMPORARY_PREFIX, REPLACED_PREFIX
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
 
+_observers: list[Callable[[Path], None]] = []  # They receive the real path of each written file.
+
 
 class LocalFiles:
     """The regular files of a directory. No link is followed, except to the directory itself.
 
     A file is the run's if it has changed since the script started, unless a process outside the job
     has it open for writing, as ``tee`` does. People and tools also write to a directory that
-    contains the working directory. Only the Trainer's checkpoints count there, and the files that
-    this process is seen to write from now on.
+    contains the working directory, or that is no ``output_dir``. Only the Trainer's checkpoints
+    count there, and the files that this process is seen to write from now on.
 
     Args:
         started: The time at which the script started, in nanoseconds.
         private: The directories of reknit itself, which may be inside this one.
         is_new_run: Whether reknit has not linked or restored any of the files.
+        has_trainer: False for a directory that only receives a saved model.
     """
 
     def __init__(
-        self, root: Path, started: int, private: Collection[Path], *, is_new_run: bool
+        self,
+        root: Path,
+        started: int,
+        private: Collection[Path],
+        *,
+        is_new_run: bool,
+        has_trainer: bool = True,
     ) -> None:
         self.root = root = root.resolve()
-        self.has_other_files = Path.cwd().is_relative_to(root)
+        self.has_trainer = has_trainer
+        self.has_other_files = not has_trainer or Path.cwd().is_relative_to(root)
         self._private = {str(path.resolve()) for path in private}
         self._observed: set[str] = set()
         self._foreign: set[str] = set()
@@ -52,8 +62,10 @@ class LocalFiles:
             if (status.st_ctime_ns if is_new_run else status.st_mtime_ns) < started
         }
         if self.has_other_files:
-            sys.addaudithook(self._on_audit)
-            native_writers.intercept(self._observe)
+            if not _observers:  # The hooks are permanent, and a script may save many models.
+                sys.addaudithook(_on_audit)
+                native_writers.intercept(_on_write)
+            _observers.append(self._observe)
 
     def scan(self) -> dict[str, Version]:
         """Return the files that may be the run's. See `is_earlier`."""
@@ -118,13 +130,13 @@ class LocalFiles:
         before = versions()
         yield
         for path, _ in versions() - before:
-            self._observe(path)
+            self._observe(Path(path).resolve())
 
     def _statuses(self) -> Iterator[tuple[str, os.stat_result]]:
         if not self.has_other_files:
             yield from self._walk("")
             return
-        for directory in self.root.glob("checkpoint-*"):
+        for directory in self.root.glob("checkpoint-*") if self.has_trainer else ():
             is_checkpoint = checkpoint_step(f"{directory.name}/") is not None
             if is_checkpoint and not directory.is_symlink():
                 yield from self._walk(f"{directory.name}/")
@@ -151,21 +163,15 @@ class LocalFiles:
                 elif entry.is_file(follow_symlinks=False):
                     yield prefix + entry.name, entry.stat(follow_symlinks=False)
 
-    def _on_audit(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == "open" and args[2] & _WRITE_FLAGS and not args[2] & os.O_DIRECTORY:
-            self._observe(args[0])
-        elif event == "os.rename":
-            self._observe(args[1])
-
-    def _observe(self, file: Any) -> None:
-        with suppress(OSError, TypeError, ValueError):  # The script's own call reports these.
-            path = Path(os.path.realpath(os.fsdecode(file)))
-            relative = path.relative_to(self.root)
-            # The working directory may be the user's home, in which libraries have their caches.
-            is_cache = any(part.startswith((".", "__pycache__")) for part in relative.parts)
-            is_private = not self._private.isdisjoint(map(str, path.parents))
-            if relative.parts and not is_cache and not is_private:
-                self._observed.add(str(relative))
+    def _observe(self, path: Path) -> None:
+        if not path.is_relative_to(self.root):
+            return
+        relative = path.relative_to(self.root)
+        # The working directory may be the user's home, in which libraries have their caches.
+        is_cache = any(part.startswith((".", "__pycache__")) for part in relative.parts)
+        is_private = not self._private.isdisjoint(map(str, path.parents))
+        if relative.parts and not is_cache and not is_private:
+            self._observed.add(str(relative))
 
     def _open_for_writing(self, pids: Collection[int]) -> dict[str, bool]:
         files = {}
@@ -180,6 +186,20 @@ class LocalFiles:
                             if flags & _WRITE_FLAGS:
                                 files[target.removeprefix(prefix)] = bool(flags & os.O_APPEND)
         return files
+
+
+def _on_audit(event: str, args: tuple[Any, ...]) -> None:
+    if event == "open" and args[2] & _WRITE_FLAGS and not args[2] & os.O_DIRECTORY:
+        _on_write(args[0])
+    elif event == "os.rename":
+        _on_write(args[1])
+
+
+def _on_write(file: Any) -> None:
+    with suppress(OSError, TypeError, ValueError):  # The script's own call reports these.
+        path = Path(os.path.realpath(os.fsdecode(file)))
+        for observe in _observers:
+            observe(path)
 
 
 def _version(status: os.stat_result) -> Version:

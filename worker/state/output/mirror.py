@@ -37,13 +37,11 @@ class Directory:
     Attributes:
         name: The path that the script uses, which is equal on all nodes.
         disk: Is equal for all processes that see the same files.
-        has_logs: False for the directory of a saved model, which a new node does not download.
     """
 
     name: str
     disk: str
     local: LocalFiles
-    has_logs: bool = True
     # The files that the copy and this disk have had in common. Only their absence is a deletion.
     common: set[str] = dataclasses.field(default_factory=set)
     # The versions that this node need not store, because it has inherited or downloaded them.
@@ -76,7 +74,7 @@ class Mirror:
         self._records = RunRecords.at(context.checkpoint_dir, context.job)
         self._index = OutputIndex(run=context.run, writer="")
         self._inherited: list[OutputIndex] = []  # The copies at the time of the claim.
-        self._continued: set[str] = set()
+        self._continued: set[LocalFiles] = set()
 
     def claim(self, generation: int, parts: int) -> None:
         """Become or remain the run's writer, or raise `Fenced` if there is a successor.
@@ -117,7 +115,7 @@ class Mirror:
 
     def continue_in(self, directory: Directory) -> None:
         """Inherit a directory, and download the files to which the script may append."""
-        if directory.name in self._continued:
+        if directory.local in self._continued:
             return
         sources = [*self._inherited[:1], *self._results]  # `sweep` deletes all others.
         copies = (index.directories.get(directory.name) for index in sources)
@@ -128,11 +126,11 @@ class Mirror:
         runs = {self._context.run: self._started} | started.get(directory.disk, {})
         self._index = replace(self._index, started=started | {directory.disk: runs})
         self._publish(directory, {} if self._part else dict(inherited))
-        if directory.has_logs and not self._part:
+        if directory.local.has_trainer and not self._part:
             for path, stored in inherited.items():
                 if checkpoint_step(path) is None:
                     self._fetch_if_newer(directory, path, stored)
-        self._continued.add(directory.name)
+        self._continued.add(directory.local)
 
     def _fetch_if_newer(self, directory: Directory, path: str, stored: StoredOutput) -> None:
         local = directory.local

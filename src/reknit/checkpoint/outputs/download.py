@@ -8,6 +8,7 @@ import secrets
 import shutil
 import tempfile
 from pathlib import Path
+from typing import BinaryIO
 
 import xxhash
 
@@ -48,7 +49,7 @@ def extend_file(store: OutputStore, stored: StoredOutput, path: Path, *, is_log:
             shared = 0
             while (line := file.readline()) and line == draft.readline(len(line)):
                 shared = file.tell()
-            if shared >= stored.size or (line and not is_log):
+            if shared >= stored.size or not (is_log or _ends_with_line(file, shared)):
                 return
             file.seek(shared)
             own = file.read()
@@ -56,6 +57,12 @@ def extend_file(store: OutputStore, stored: StoredOutput, path: Path, *, is_log:
             draft.seek(shared)
             shutil.copyfileobj(draft, file)
             file.write(own)
+
+
+def _ends_with_line(file: BinaryIO, size: int) -> bool:
+    """Return whether a file has this size, and ends with a complete line."""
+    file.seek(max(size - 1, 0))
+    return size > 0 and file.read(2) == b"\n"
 
 
 def has_contents(path: Path, stored: StoredOutput) -> bool:

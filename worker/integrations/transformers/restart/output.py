@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-from functools import partial
 from typing import Any
 
 import xxhash
@@ -134,7 +133,7 @@ class _ScriptEnd:
         fcntl.lockf(self._file, operation, 1, self._offset)
 
     def _on_script_end(self, exit_code: int) -> None:
-        script_runner.last_handlers.append(partial(self._finish, exit_code))
+        script_runner.last_handlers.callback(self._finish, exit_code)
 
     def _finish(self, exit_code: int) -> None:
         session = self._session

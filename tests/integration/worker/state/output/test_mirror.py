@@ -134,7 +134,7 @@ def test_log_keeps_the_lines_of_all_nodes(tmp_path: Path, local: str, expected: 
 
 @pytest.mark.parametrize(
     ("local", "expected"),
-    [("step,loss\n", "step,loss\n1,0.5\n"), ("step,rate\n", "step,rate\n")],
+    [("step,loss\n", "step,loss\n1,0.5\n"), ("step,rate\n", "step,rate\n"), ("step", "step")],
 )
 def test_rewritten_file_counts_unless_it_is_the_start_of_the_stored_one(
     tmp_path: Path, local: str, expected: str
