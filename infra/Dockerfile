@@ -1,8 +1,8 @@
 # The image for both services and workers. Build it from the repository root:
 #
-#     docker build -f infra/Dockerfile -t reknit:0.7 .
+#     docker build -f infra/Dockerfile -t reknit:0.8 .
 #
-# Mount your training script, or copy it into a derived image: FROM reknit:0.7 / COPY train.py /app/
+# Mount your training script, or copy it into a derived image: FROM reknit:0.8 / COPY train.py /app/
 # The image runs as UID 10001, which cannot read a mounted file that is private to you, such as a --secret-file with mode
 # 600. Pass the secret with `-e REKNIT_SECRET` instead.
 

@@ -27,7 +27,7 @@
 name: reknit
 
 x-service: &service
-  image: reknit:0.7
+  image: reknit:0.8
   pull_policy: never
   restart: unless-stopped
   depends_on:
@@ -104,7 +104,7 @@ services:
   reduction:
     # The profile keeps a plain `docker compose up` from starting this service.
     profiles: [reduction]
-    image: reknit:0.7
+    image: reknit:0.8
     build: { context: .., dockerfile: infra/Dockerfile }
     command: ["service", "reduction"]
     restart: unless-stopped

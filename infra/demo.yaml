@@ -4,7 +4,7 @@
 name: reknit-demo
 
 x-node: &node
-  image: reknit:0.7
+  image: reknit:0.8
   pull_policy: never
   depends_on:
     monitor: { condition: service_started }

@@ -10,7 +10,7 @@ resources:
   # - kubernetes/reduction.yaml
 images:
   # Set this to the registry from which your cluster pulls the image.
-  - { name: reknit, newName: reknit, newTag: "0.7" }
+  - { name: reknit, newName: reknit, newTag: "0.8" }
 configMapGenerator:
   - name: reknit-nats
     files:

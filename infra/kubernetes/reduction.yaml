@@ -39,7 +39,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: server
-          image: reknit:0.7
+          image: reknit:0.8
           command: ["reknit"]
           args:
             - service

@@ -16,7 +16,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: membership
-          image: reknit:0.7
+          image: reknit:0.8
           command: ["python", "-P", "-m", "reknit.services.membership"]
           env:
             - name: NATS_PASSWORD
@@ -49,7 +49,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: shards
-          image: reknit:0.7
+          image: reknit:0.8
           command: ["python", "-P", "-m", "reknit.services.shards"]
           env:
             - name: NATS_PASSWORD
@@ -95,7 +95,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: checkpoint
-          image: reknit:0.7
+          image: reknit:0.8
           command: ["python", "-P", "-m", "reknit.services.checkpoint"]
           env:
             - name: NATS_PASSWORD
@@ -133,7 +133,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: monitor
-          image: reknit:0.7
+          image: reknit:0.8
           command: ["python", "-P", "-m", "reknit.services.monitor"]
           env:
             - name: NATS_PASSWORD

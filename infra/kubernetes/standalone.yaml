@@ -31,7 +31,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: trainer
-          image: reknit:0.7
+          image: reknit:0.8
           command: [reknit, run]
           args: [/app/examples/level2_state.py]
           env:

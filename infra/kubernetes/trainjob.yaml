@@ -31,7 +31,7 @@ spec:
                   enableServiceLinks: false
                   containers:
                     - name: node
-                      image: reknit:0.7
+                      image: reknit:0.8
                       # The job has PET_NNODES nodes. For an elastic job, add --nnodes=MIN:MAX to the TrainJob's args.
                       command: [reknit, run, "--node=node-$(PET_NODE_RANK)"]
                       env:

@@ -33,7 +33,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: node
-          image: reknit:0.7
+          image: reknit:0.8
           command: ["reknit"]
           args:
             - run

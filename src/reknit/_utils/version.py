@@ -6,7 +6,7 @@ from .errors import UsageError
 
 # The installed metadata may describe other code, such as an earlier state of an editable install.
 # A test compares this value with pyproject.toml.
-VERSION = "0.8.0.dev0"
+VERSION = "0.8.0"
 
 
 def mismatch_error(first: str, first_version: str, second: str, second_version: str) -> UsageError:
