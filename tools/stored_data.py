@@ -35,14 +35,6 @@ HOST_NAME = "localhost"
 RING = ("--ring", "--nproc-per-node=2")
 TRAINER_RING = (*RING, "--attach", "--slots=2")
 CHECKPOINT_DIR = "--checkpoint-dir=home/runs"  # With this flag, a job stores its history.
-# A single node copies its output_dir to a local disk only if an earlier node has begun to.
-BEGIN_COPY = """
-import sys
-from reknit.checkpoint.outputs.index import writer_name
-from reknit.checkpoint.outputs.store import OutputStore
-
-OutputStore.of(sys.argv[1], "job", "first").claim(writer_name(0, "first", 0))
-"""
 
 
 class Case(NamedTuple):
@@ -146,12 +138,7 @@ def run_until_stopped(job: Job, case: Case) -> list[Any]:
     if case.nats:
         job.arguments.insert(0, f"--nats={case.nats}")
 
-    flags = ["--job=job"]
-    if case.has_copy:
-        run_python("-c", BEGIN_COPY, job.home / "runs")
-        flags.append("--run-id=first")
-
-    run = job.start("run", *flags, *job.arguments, variables={"STOP_MIDWAY": "1"})
+    run = job.start("run", "--job=job", *job.arguments, variables={"STOP_MIDWAY": "1"})
     until_or_exit([run], (job.directory / "midway").exists, "the step at which the job stops")
     run.signal(signal.SIGTERM)
     if run.wait() != 128 + signal.SIGTERM:

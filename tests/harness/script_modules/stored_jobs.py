@@ -156,6 +156,10 @@ def trainer(data=DATA, *, has_base=True, save_strategy="no"):
 
 
 def trainer_with_saves():
+    if os.environ.get("STOP_MIDWAY"):  # Only the release that writes the archive runs this.
+        from reknit.worker.integrations.transformers import output_copy
+
+        output_copy.needs_copy = lambda *_: True  # An archive cannot contain an object store.
     trainer(save_strategy="steps")
 
 
