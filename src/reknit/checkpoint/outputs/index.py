@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import posixpath
 import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -77,12 +77,12 @@ class OutputIndex(msgspec.Struct, frozen=True, kw_only=True):
         """The place of each directory that has files, relative to the target of a download."""
         # Below the root, no name keeps a `..`.
         roots = {
-            name: os.path.normpath("/" + name.lstrip("/"))
+            name: posixpath.normpath("/" + name.lstrip("/"))
             for name, files in self.directories.items()
             if files
         }
-        parent = os.path.commonpath(list(roots.values()) or ["/"])
-        return {name: os.path.relpath(root, parent) for name, root in roots.items()}
+        parent = posixpath.commonpath(list(roots.values()) or ["/"])
+        return {name: posixpath.relpath(root, parent) for name, root in roots.items()}
 
     @property
     def keys(self) -> set[str]:
