@@ -20,6 +20,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from urllib.parse import quote
 
 import httpx
 import pytest
@@ -61,7 +62,7 @@ def install(request: pytest.FixtureRequest) -> Iterator[Callable[[Sandbox, str],
     # gigabytes.
     with tempfile.TemporaryDirectory(prefix="wheel-") as path:
         dist, venv = Path(path, "dist"), Path(path, "venv")
-        url = f"git+{ROOT.as_uri()}"
+        url = f"git+file://localhost{quote(str(ROOT))}"  # pip 23 rejects a URL without a host.
         if request.param == "wheel":
             build = [sys.executable, "-m", "build", "--outdir", dist, ROOT]
             subprocess.run(build, env=env, check=True)
