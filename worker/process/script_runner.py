@@ -43,8 +43,9 @@ _CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE, which lags behind `time.time`.
 # A rank calls these with the script's exit code, the latest first. Unlike `atexit` handlers, they
 # run while threads can still be started.
 exit_handlers: list[Callable[[int], None]] = []
-# These run after the script's threads and its `atexit` handlers.
-last_handlers = ExitStack()
+# Set once the files that the script's `atexit` handlers write are needed. See `at_exit`.
+awaits_exit_handlers = False
+_last_handlers = ExitStack()
 # A rank calls these with the exception that has ended its script. They need not return.
 error_handlers: list[Callable[[BaseException], None]] = []
 # Set once a rank has saved its state for a graceful stop.
@@ -114,8 +115,8 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
     global started  # noqa: PLW0603
     started = time.clock_gettime_ns(_CLOCK_OF_FILES)
     # The first finalizer registers the exit handler of all, which closes the storage's clients.
-    weakref.finalize(last_handlers, lambda: None)
-    atexit.register(last_handlers.close)
+    weakref.finalize(_last_handlers, lambda: None)
+    atexit.register(_last_handlers.close)
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
     # Later versions evaluate annotations lazily, and this entry would hide them.
@@ -135,6 +136,15 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
             frames = frames.tb_next
         return error.with_traceback(frames)
     return None
+
+
+def at_exit(handler: Callable[..., object], *args: object) -> None:
+    """After the script's last line, register a call for when its threads have ended.
+
+    The call precedes the script's own handlers, which may crash, unless `awaits_exit_handlers`.
+    """
+    register = _last_handlers.callback if awaits_exit_handlers else atexit.register
+    register(handler, *args)
 
 
 def script_directory(script: str, *, module: bool) -> str:

@@ -284,7 +284,7 @@ class TrainerLoop:
                 job.set_phase("finish")
                 event = replace(event, save_error=wait_for_save())
             if error is None or is_successful_exit(error):
-                script_runner.last_handlers.callback(publish, event)
+                script_runner.at_exit(publish, event)
             else:
                 publish(replace(event, script_error=one_line(error)))
 

@@ -337,6 +337,22 @@ class RunSummary:
             text += f"; to resume, repeat the command with --job {status.job}"
         return text
 
+    def _download_advice(self) -> Iterator[Line]:
+        spec, job, result = self.status.spec, self.status.job, self.result
+        if not (spec and result.copy):
+            return
+        if result.copy.is_complete and any(result.copy.directories.values()):
+            words = ["reknit", "download", "--job", job, "--checkpoint-dir"]
+            download = shlex.join([*words, spec.checkpoint_dir, "--to", job])
+            model = f", with the model in {Path(job, result.model)}" if result.model else ""
+            yield f"  to get the Trainer's files on any machine{model}: `{download}`", ""
+        elif not result.copy.is_complete and self.outcome == "completed":
+            problem = (
+                "  the script's process ended before the copy of its output_dir was complete; "
+                "take the files from its node"
+            )
+            yield problem, "yellow"
+
     def advice(self, command: Callable[[Mapping[str, str]], str]) -> Iterator[Line]:
         """Suggest what to do next. `command` adds flags to the run's command."""
         status, job, finished = self.status, self.status.job, self.status.finished
@@ -354,12 +370,7 @@ class RunSummary:
         # After `load_best_model_at_end`, the latest weights are not the script's result.
         if is_current and not (output and output.best_checkpoint):
             commands.append(f"`reknit checkpoints export {selection} --to model.safetensors`")
-        copy = result.copy
-        if status.spec and copy and copy.is_complete and any(copy.directories.values()):
-            words = ["reknit", "download", "--job", job, "--checkpoint-dir"]
-            download = shlex.join([*words, status.spec.checkpoint_dir, "--to", job])
-            model = f", with the model in {Path(job, result.model)}" if result.model else ""
-            yield f"  to get the Trainer's files on any machine{model}: `{download}`", ""
+        yield from self._download_advice()
         if commands:
             yield f"  next: {' or '.join(commands)}", ""
 

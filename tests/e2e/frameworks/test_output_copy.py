@@ -310,6 +310,20 @@ def test_model_outside_output_dir_is_copied(
 
 
 @MODES
+def test_model_is_copied_if_the_script_skips_its_exit_handlers(
+    sandbox: Sandbox, server: ObjectServer, mode: str
+) -> None:
+    job = SpotJob(sandbox, mode, steps=6)
+    use_server(job, server)
+    sandbox.script("train.py", script_source("spot_trainer") + "os._exit(0)\n")
+    sandbox.open("hurry")
+    job.start("a")
+
+    downloaded = contents(job.download(job.wait("a")))
+    assert downloaded["model.safetensors"] == (job.disk("a") / "out/model.safetensors").read_bytes()
+
+
+@MODES
 def test_job_fails_until_its_files_have_arrived(
     sandbox: Sandbox, server: ObjectServer, mode: str
 ) -> None:

@@ -194,7 +194,7 @@ def _drain() -> None:
 def report_end(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
     # The script may have called `join` without a `with` statement.
-    script_runner.last_handlers.callback(_flush_events)
+    script_runner.at_exit(_flush_events)
     if isinstance(error, Exception) and (restart := current_session.history.review_error(error)):
         current_session.at_script_end.pop_all()  # The next main process ends the run.
         error = restart

@@ -122,6 +122,7 @@ class _ScriptEnd:
         self._offset = xxhash.xxh3_64_intdigest(name) >> 2  # An offset has fewer than 64 bits.
         self._file = open_lock_file("running scripts")
         self._lock(fcntl.LOCK_SH)
+        script_runner.awaits_exit_handlers = True  # Also on a rank that copies nothing itself.
         script_runner.exit_handlers.append(self._on_script_end)
 
     @classmethod
@@ -133,7 +134,7 @@ class _ScriptEnd:
         fcntl.lockf(self._file, operation, 1, self._offset)
 
     def _on_script_end(self, exit_code: int) -> None:
-        script_runner.last_handlers.callback(self._finish, exit_code)
+        script_runner.at_exit(self._finish, exit_code)
 
     def _finish(self, exit_code: int) -> None:
         session = self._session
