@@ -205,6 +205,7 @@ class Rank:
     error: RankError | None = None  # The exception that the script has raised before any stop.
     replication_error: str | None = None
     final_save_error: str | None = None
+    copy_error: str | None = None  # Why the job would fail for its `output_dir` after an exit now.
     is_in_setup: bool = False
     is_saving: bool = False  # It is writing a final checkpoint.
 
@@ -300,7 +301,7 @@ class Rank:
             # A script that executes another program never reports the end of its setup.
             before_first_collective=self.is_in_setup and silence < ASSUMED_SETUP,
             error=self.error,
-            unsaved_result=self.final_save_error,
+            unsaved_result=self.final_save_error or self.copy_error,
             left_loop_early=self.is_training_unfinished,
             stack=self.report.stack,
             stall=stall,

@@ -317,6 +317,12 @@ class ResultChanged(_Tagged, frozen=True):
     error: str | None  # Why that checkpoint is not durable. None clears an earlier error.
 
 
+class CopyChanged(_Tagged, frozen=True):
+    """To the agent: whether the rank has yet to complete its copy of a Trainer's ``output_dir``."""
+
+    is_pending: bool
+
+
 class TrainingChanged(_Tagged, frozen=True):
     """To the agent: whether the rank would leave its outermost loop early if it exited now."""
 
@@ -464,6 +470,7 @@ ToAgent = (
     | NodeRefused
     | OutputChanged
     | ResultChanged
+    | CopyChanged
     | TrainingChanged
     | ReplicationChanged
     | FaultFound

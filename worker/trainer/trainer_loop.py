@@ -14,22 +14,20 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import torch
-from msgspec.structs import replace
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.events import WorkerFinished
-from reknit.worker.process import current_session, script_runner
-from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
+from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.ring.between_steps import follow_main, share
 from reknit.worker.ring.script.loop import StepLoop
 from reknit.worker.ring.script.step import Step
 from reknit.worker.state.items.parameter_groups import repeating_additions
-from reknit.worker.state.output import copier
 
 from .data.live import LiveBatches
 from .effects.sharing import SharedAttributes
 from .effects.slots import SlotEffects
 from .roles.fence import Fence
+from .script_end import report_at_script_end
 
 Compute = Callable[[int, Any], tuple[torch.Tensor, dict[str, Any]]]
 """Runs the passes of a slot and its micro-batch, and returns its loss and further metrics."""
@@ -254,38 +252,8 @@ class TrainerLoop:
 
     def _publish_result(self, result: WorkerFinished) -> None:
         """Publish the result of a complete training only with the outcome of the script."""
-        job = self._job
-
-        def publish(event: WorkerFinished) -> None:
-            if event.ends_script and copier.current:
-                self.allow_long_pause()
-                error = copier.current.finish(has_succeeded=not event.script_error)
-                event = replace(event, script_error=event.script_error or error or "")
-            self.fence.close()
-            job.post(event)
-
         if result.interrupted:
-            publish(result)
-            return
-        wait_for_save = None
-        if result.save_error:  # A storage outage must not keep the script from saving its model.
-            wait_for_save = self._loop.retry_final_save()
-
-        def on_script_end(_kind: object, error: BaseException | None, _trace: object) -> None:
-            session = current_session.current()
-            if session is None:  # This is a fork of the script.
-                return
-            if error is not None and session.leave_reason is not None:
-                # SIGTERM may have cut the script short, so a successor or a resume runs it again.
-                self.fence.close()
-                return
-            event = replace(result, ends_script=True)
-            if wait_for_save:
-                job.set_phase("finish")
-                event = replace(event, save_error=wait_for_save())
-            if error is None or is_successful_exit(error):
-                script_runner.at_exit(publish, event)
-            else:
-                publish(replace(event, script_error=one_line(error)))
-
-        current_session.at_script_end.push(on_script_end)
+            self.fence.close()
+            self._job.post(result)
+        else:
+            report_at_script_end(result, self._loop, self.fence, self.allow_long_pause)

@@ -15,10 +15,11 @@ from typing import Literal
 
 from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, RunFailed
+from reknit.checkpoint.storage import in_thread
 from reknit.deploy.service_health import launcher_replies, responding_nodes
 from reknit.events import AgentLeft
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.job.run.lifecycle import describe_nan_weights
+from reknit.job.run.lifecycle import describe_abandoned_copy, describe_nan_weights
 from reknit.job.run.stopping import NodeOutcome
 from reknit.job.run.terms import LauncherLease
 from reknit.job.status.cluster import GONE
@@ -26,6 +27,7 @@ from reknit.job.status.model import Status
 
 from .console import Console
 from .participation import Participation, StopCauses
+from .trainer_result import has_incomplete_copy
 
 MainScriptEnd = Literal["succeeded", "failed", "was lost", "continues"]
 
@@ -61,13 +63,22 @@ async def determine_outcome(run: Participation, code: int | None) -> tuple[NodeO
     if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
         return "failed", stop.fatal_error or status.stop_reason
     if not peers:
-        return local_outcome(status, run.node, code or 0, stop, run.agent_left)
+        return await _outcome_without_peers(run, code or 0)
     names = ", ".join(sorted(peers))
     if stop.fatal_error:
         return "failed", f"{stop.fatal_error}; the job may continue on {names}"
     if not code and (status.stop_reason or (stop.signal and await _are_all_stopping(run, peers))):
         return "stopped", stop.reason or status.stop_reason
     return "failed" if code else "drained", f"the job continues on {names}"
+
+
+async def _outcome_without_peers(run: Participation, code: int) -> tuple[NodeOutcome, str]:
+    outcome, reason = local_outcome(run.status, run.node, code, run.stop, run.agent_left)
+    output = run.status.output if outcome == "completed" else None
+    # A process that native code ends with exit code 0 reports nothing.
+    if output and await in_thread(lambda: has_incomplete_copy(run.spec, run.job)):
+        return "failed", describe_abandoned_copy(output.node)
+    return outcome, reason
 
 
 def local_outcome(

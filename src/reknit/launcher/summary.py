@@ -339,19 +339,12 @@ class RunSummary:
 
     def _download_advice(self) -> Iterator[Line]:
         spec, job, result = self.status.spec, self.status.job, self.result
-        if not (spec and result.copy):
-            return
-        if result.copy.is_complete and any(result.copy.directories.values()):
+        copy = result.copy
+        if spec and copy and copy.is_complete and any(copy.directories.values()):
             words = ["reknit", "download", "--job", job, "--checkpoint-dir"]
             download = shlex.join([*words, spec.checkpoint_dir, "--to", job])
             model = f", with the model in {Path(job, result.model)}" if result.model else ""
             yield f"  to get the Trainer's files on any machine{model}: `{download}`", ""
-        elif not result.copy.is_complete and self.outcome == "completed":
-            problem = (
-                "  the script's process ended before the copy of its output_dir was complete; "
-                "take the files from its node"
-            )
-            yield problem, "yellow"
 
     def advice(self, command: Callable[[Mapping[str, str]], str]) -> Iterator[Line]:
         """Suggest what to do next. `command` adds flags to the run's command."""

@@ -36,11 +36,8 @@ def find_result(spec: JobSubmitted, job: str, output: TrainerOutput, since: floa
     """Look at the copy, or else at the files in `output_dir` that are newer than a Unix time."""
 
     def find() -> TrainerResult:
-        if spec.checkpoint_dir:
-            first_run = spec.first_run or spec.run
-            store = OutputStore.of(spec.checkpoint_dir, job, first_run, LISTING_TIMEOUT)
-            if copy := next((index for index in store.read() if index.run == spec.run), None):
-                return _find_in_copy(copy, output)
+        if copy := _read_copy(spec, job):
+            return _find_in_copy(copy, output)
         root = Path(output.directory)
         files = [file for name in _WEIGHTS for up in ("", "*/") for file in root.glob(up + name)]
         paths = [os.path.relpath(file, root) for file in files if file.stat().st_mtime >= since]
@@ -49,6 +46,22 @@ def find_result(spec: JobSubmitted, job: str, output: TrainerOutput, since: floa
     with suppress(OSError, ReknitError):
         return call_within(find, output.directory)
     return TrainerResult()
+
+
+def has_incomplete_copy(spec: JobSubmitted, job: str) -> bool:
+    """Return whether a run may have started a copy, and is not known to have completed it."""
+    try:
+        copy = call_within(lambda: _read_copy(spec, job), spec.checkpoint_dir)
+    except (OSError, ReknitError):
+        return True
+    return copy is not None and not copy.is_complete
+
+
+def _read_copy(spec: JobSubmitted, job: str) -> OutputIndex | None:
+    if not spec.checkpoint_dir:
+        return None
+    store = OutputStore.of(spec.checkpoint_dir, job, spec.first_run or spec.run, LISTING_TIMEOUT)
+    return next((index for index in store.read() if index.run == spec.run), None)
 
 
 def _find_in_copy(copy: OutputIndex, output: TrainerOutput) -> TrainerResult:

@@ -102,8 +102,9 @@ class SpotJob(FailoverJob):
     def _run_python(self) -> tuple[dict[str, bytes], str]:
         control = self.disk("python")
         (control / "hurry").touch()
+        script = self.sandbox.script("reference.py", script_source("spot_trainer"))
         command = self.sandbox.spawn(
-            [sys.executable, self.script, self.mode, str(self.step_count)],
+            [sys.executable, script, self.mode, str(self.step_count)],
             variables=self.variables | {"CONTROL": str(control), "NODE": "python", "OUT": "out"},
             cwd=control,
         )
@@ -111,9 +112,14 @@ class SpotJob(FailoverJob):
         (weights,) = re.findall("weights .*", command.shown)
         return contents(control / "out"), weights
 
-    def assert_equals_python(self, directory: Path) -> None:
+    def under_python(self) -> tuple[dict[str, bytes], str]:
+        """Return the files and the printed weights of the script under `python`."""
         key = self.mode, self.step_count
-        _references[key] = expected, weights = _references.get(key) or self._run_python()
+        _references[key] = _references.get(key) or self._run_python()
+        return _references[key]
+
+    def assert_equals_python(self, directory: Path) -> None:
+        expected, weights = self.under_python()
         actual = contents(directory)
         assert actual.keys() == expected.keys()
         for path in expected:
@@ -316,11 +322,38 @@ def test_model_is_copied_if_the_script_skips_its_exit_handlers(
     job = SpotJob(sandbox, mode, steps=6)
     use_server(job, server)
     sandbox.script("train.py", script_source("spot_trainer") + "os._exit(0)\n")
+    job.flags += ["--nproc-per-node=2"] if mode == "ring" else []
     sandbox.open("hurry")
     job.start("a")
 
-    downloaded = contents(job.download(job.wait("a")))
-    assert downloaded["model.safetensors"] == (job.disk("a") / "out/model.safetensors").read_bytes()
+    summary = job.wait("a")
+    assert summary.count("weights [") == 1
+    downloaded = contents(job.download(summary))
+    assert downloaded["model.safetensors"] == job.under_python()[0]["model.safetensors"]
+
+
+@MODES
+@pytest.mark.parametrize("ending", ["os._exit(0)", "import ctypes; ctypes.CDLL(None)._exit(0)"])
+def test_job_fails_if_its_process_exits_without_a_complete_copy(
+    sandbox: Sandbox, server: ObjectServer, mode: str, ending: str
+) -> None:
+    job = SpotJob(sandbox, mode, steps=6)
+    use_server(job, server)
+    sandbox.script("train.py", script_source("spot_trainer") + ending)
+    sandbox.open("hurry")
+    sandbox.open("hold")
+    job.start("a")
+    job.wait_on("a", (sandbox.directory / "trained").exists, "the training")
+    server.refused_path = "/outputs/"
+    (sandbox.directory / "hold").unlink()
+    assert re.search("failed: job.*copy .*on node a.*the same command", job.wait("a", code=1))
+
+    server.refused_path = None
+    steps = job.steps()
+    sandbox.script("train.py", script_source("spot_trainer"))
+    job.start("b")
+    job.assert_equals_python(job.download(job.wait("b")))
+    assert job.steps() == steps
 
 
 @MODES

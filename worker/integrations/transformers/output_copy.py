@@ -90,7 +90,6 @@ class OutputCopy:
         trainer, context = self._trainer, self._context
         if copier.current is None:
             copier.current = Copier(Mirror(context, script_runner.started, self._event_log, part))
-            copier.current.finish_at_os_exit()
             script_runner.awaits_exit_handlers = True
             cover_saved_models()
         self._parts = parts

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import enum
-import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
-
-import wrapt
+from typing import NamedTuple
 
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, ReknitError
@@ -122,18 +119,6 @@ class Copier:
             print_notice(f"error: {error}\n  {error.hint}")
             return f"{error}; {error.hint}"
         return None
-
-    def finish_at_os_exit(self) -> None:
-        """Make ``os._exit(0)``, which skips all exit handlers, wait for the copy or fail."""
-        pid = os.getpid()
-
-        def exit_process(original: Callable[..., Any], _: None, args: Any, kwargs: Any) -> None:
-            has_succeeded = os.getpid() == pid and [*args, *kwargs.values()] == [0]
-            if has_succeeded and self.finish(has_succeeded=True):
-                original(1)
-            original(*args, **kwargs)
-
-        wrapt.wrap_function_wrapper(os, "_exit", exit_process)
 
     def _run(self) -> None:
         while True:

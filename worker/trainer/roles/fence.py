@@ -52,7 +52,7 @@ class Fence:
         self._job = job
         self._bus = job.bus
         self._membership = membership
-        self._is_closed = False
+        self.is_closed = False
         self._was_online = True  # At the latest renewal.
         self._lock = open_lock_file("main processes")
         os.utime(self._lock.fileno())  # The system may delete old temporary files.
@@ -63,7 +63,7 @@ class Fence:
 
     def enforce(self) -> None:
         """Exit if this main process has been evicted. Any thread may call this."""
-        if self._is_closed or not (self._membership.is_main and self._membership.is_evicted):
+        if self.is_closed or not (self._membership.is_main and self._membership.is_evicted):
             return
         notice = f"reknit: {self._job.worker} was evicted as the main process, and restarts\n"
         with suppress(OSError):
@@ -80,7 +80,7 @@ class Fence:
 
     def close(self) -> None:
         """Let the process exit by itself after its removal from the ring. It keeps its lock."""
-        self._is_closed = True
+        self.is_closed = True
         self._stop_ticks()
         self._lease.cancel()
 
@@ -103,7 +103,7 @@ class Fence:
 
     def _confirm(self) -> None:
         """Read the latest membership. The script must also continue without a broker."""
-        if self._is_closed:
+        if self.is_closed:
             return
         was_online = self._was_online
         self._lease.renew()  # First, because the process may be suspended again.

@@ -171,6 +171,16 @@ def is_stale_leave(
     return join_seq is not None and event.lost_join_seq != join_seq
 
 
+def describe_abandoned_copy(node: str) -> str:
+    """Return why a run fails whose process has exited with code 0 without reaching its end."""
+    return (
+        "the script's process exited before the copy of its output_dir was complete; the files "
+        f"are still on node {node}; if the script ends in native code or with an imported _exit, "
+        "let it return or call os._exit(0); the same command with this --job repeats the code "
+        "after the training"
+    )
+
+
 def describe_nan_weights(parameter: str) -> str:
     """Return the reason for the failure of a run that finished with NaN in the given parameter."""
     return f"the final weights contain NaN or Inf, first in {parameter}"

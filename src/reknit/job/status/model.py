@@ -494,6 +494,8 @@ class Status(Cluster):
                 continue
             if alert.alert == "node-lost" and (self.lost or is_in_range):
                 continue  # Its workers are already listed, or the job does not need them.
+            if alert.alert == "run-nondeterministic":
+                continue  # This is normal on GPUs, and lasts until the run ends.
             if alert.alert == "insufficient-workers":
                 continue  # The job is running again, so this alert is about to be cleared.
             if alert.alert == "service-missing" and alert.subject in self.services:

@@ -137,6 +137,7 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
     import transformers
 
     from reknit.worker.integrations.transformers import api
+    from reknit.worker.integrations.transformers.restart import training
 
     class Failing(transformers.TrainerCallback):
         def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
@@ -159,6 +160,7 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
     )
     monkeypatch.setenv(WORKER, to_env(context))
     handle.start.return_value.context = context
+    monkeypatch.setattr(training, "RankOutput", mock.Mock())
     monkeypatch.setattr(api, "TrainerHandle", lambda *_, **__: handle)
     trainer = create_trainer(tmp_path, eval_on_start=True)
     api.attach(trainer)

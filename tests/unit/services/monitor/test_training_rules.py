@@ -418,5 +418,6 @@ def test_run_nondeterministic_is_raised_until_run_ends() -> None:
     assert job.alert("run-nondeterministic").reason == reason
     job.advance(30)
     assert ("run-nondeterministic", "w2-0", "cleared") not in job.alert_log()
+    assert job.state.status.state == "running"
     job.publish(JobFinished(run="r1", outcome="completed"))
     assert ("run-nondeterministic", "w2-0", "cleared") in job.alert_log()

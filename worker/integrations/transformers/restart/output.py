@@ -10,7 +10,7 @@ import xxhash
 
 from reknit.worker.integrations.transformers.output_copy import OutputCopy
 from reknit.worker.integrations.transformers.output_location import OutputLocation
-from reknit.worker.process import agent_channel, script_runner
+from reknit.worker.process import agent_channel, os_exit, script_runner
 from reknit.worker.process.lock_files import open_lock_file
 from reknit.worker.restart.loops.trainer_loops import TrainerLoops
 from reknit.worker.restart.session import Session
@@ -56,6 +56,7 @@ class RankOutput:
         for has_turn in (group.rank == 0, writes and group.rank != 0):
             if has_turn:
                 copy.start(own, part=group.rank, parts=len(end.writers))
+                agent_channel.send(session.socket, agent_channel.CopyChanged(is_pending=True))
             group.barrier()  # Unlike the script's next collective, this waits long enough.
 
     def after_save(self) -> None:
@@ -124,6 +125,7 @@ class _ScriptEnd:
         self._lock(fcntl.LOCK_SH)
         script_runner.awaits_exit_handlers = True  # Also on a rank that copies nothing itself.
         script_runner.exit_handlers.append(self._on_script_end)
+        os_exit.before_success(lambda: self._finish(0))
 
     @classmethod
     def of(cls, session: Session) -> _ScriptEnd:
@@ -137,6 +139,10 @@ class _ScriptEnd:
         script_runner.at_exit(self._finish, exit_code)
 
     def _finish(self, exit_code: int) -> None:
+        self._complete_copy(exit_code)
+        agent_channel.notify(self._session.socket, agent_channel.CopyChanged(is_pending=False))
+
+    def _complete_copy(self, exit_code: int) -> None:
         session = self._session
         self._lock(fcntl.LOCK_UN)
         # After a failure in a training, the restart is more urgent.
