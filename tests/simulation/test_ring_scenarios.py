@@ -246,7 +246,9 @@ def test_worker_that_returns_inside_an_old_step_restarts_gracefully(seed: int) -
 
     run = Run(seed).after(2, "b", lose_contact).after(4, "a", wait_for_generation)
     assert run.play().outcomes[:3] == [FINISHED, "restarted", FINISHED]
-    assert all(event.generation == 1 for event in run.events(RingBroken)), "only the freeze"
+    assert [(event.worker, event.idle) for event in run.events(WorkerLeaving)] == [("b", True)]
+    # A link may close when a planned generation replaces another one, but that repeats no work.
+    assert {event.generation for event in run.events(RingRecovered) if event.computed_again} <= {2}
 
 
 @pytest.mark.parametrize("victims", ["abcdefgh", "ijklmnop"])

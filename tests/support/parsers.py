@@ -239,8 +239,8 @@ add(
 add("records", records, b"\x17\x03\x03\x00\x21" + bytes(33), raises=(OSError,))
 add(
     "frame",
-    lambda data: ring_links.RingLinks.receive(
-        SimpleNamespace(read=io.BytesIO(data).readinto, _received=iter([0]))
+    lambda data: ring_links.RingLinks.receive_into(
+        SimpleNamespace(read=io.BytesIO(data).readinto, _received=iter([0])), bytearray()
     ),
     ring_links.HEADER.pack(1, zlib.crc32(ring_links.MAGIC, 1), xxhash.xxh3_64_intdigest(b"a"))
     + b"a",

@@ -198,7 +198,7 @@ def test_optimizer_continues_exactly_in_buffers_of_its_own(bnb, name):
         step(receiver)
         assert digest(receiver) == digest(sender)
     # bitsandbytes never frees the unified memory of a paged buffer.
-    assert (buffers[0] is buffers[1]) == name.startswith("Paged")
+    assert buffers[0] is buffers[1]
 
 
 def test_probe_rejects_a_layer_without_the_known_flag():
