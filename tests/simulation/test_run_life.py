@@ -84,7 +84,9 @@ def play(seed: int) -> Job:
     )
 
     def completed() -> bool:
-        return job.end is not None and job.end.outcome == "completed"
+        # If a signal may have cut the main process's script short, the next run repeats its end.
+        state = job.run_state
+        return state.end is not None and state.end.outcome == "completed" and not state.awaited_node
 
     disruptions = rng.randrange(1, 4)
     for turn in range(8):

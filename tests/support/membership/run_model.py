@@ -29,7 +29,7 @@ from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process
 from support.membership.ring_model import Workers
-from support.run_state import run_state_of
+from support.run_state import RunState, run_state_of
 
 
 @dataclasses.dataclass
@@ -116,6 +116,11 @@ class Job(Workers):
         if launcher is not None:
             self._kill(launcher)
 
+    @property
+    def run_state(self) -> RunState:
+        """What a launcher reads from the event log."""
+        return run_state_of(self._lifecycle_events)
+
     def over(self) -> bool:
         """Return whether all launchers have exited."""
         return not self.launchers
@@ -135,7 +140,7 @@ class Job(Workers):
         launcher = self.launchers.get(node)
         if launcher is None or launcher.process is not None:
             return
-        state = run_state_of(self._lifecycle_events)
+        state = self.run_state
         alive = {
             other.name
             for other in self.launchers.values()
@@ -278,7 +283,7 @@ class Job(Workers):
         """Return the step of the latest checkpoint that this run can resume from, or -1 if there is
         none.
         """
-        spec = run_state_of(self._lifecycle_events).spec
+        spec = self.run_state.spec
         assert spec is not None
         mine = [step for run, _, step in self.disk if run == spec.run]
         earlier = [step for run, _, step in self.disk if run == spec.resume_run]
