@@ -14,8 +14,10 @@ def before_success(handler: Callable[[], None]) -> None:
     pid = os.getpid()
 
     def exit_process(original: Callable[..., Any], _: None, args: Any, kwargs: Any) -> None:
-        if os.getpid() == pid and [*args, *kwargs.values()] == [0]:
-            handler()
-        original(*args, **kwargs)
+        try:
+            if os.getpid() == pid and [*args, *kwargs.values()] == [0]:
+                handler()
+        finally:  # The script does not expect this call to return or to raise.
+            original(*args, **kwargs)
 
     wrapt.wrap_function_wrapper(os, "_exit", exit_process)
