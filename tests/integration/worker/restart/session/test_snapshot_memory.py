@@ -96,6 +96,8 @@ def test_restart_reuses_the_files_of_the_agent(job: ForkedJob) -> None:
         def script(rank: Rank) -> None:
             for step in large_loop(rank, snapshot_every=2):
                 wait_for_allocations()
+                # A checkpoint that is still reading the older file would need a third one.
+                rank.session.finish_saving()
                 if step == last:
                     rank.crash()
 
