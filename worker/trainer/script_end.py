@@ -9,12 +9,11 @@ from msgspec.structs import replace
 from reknit.events import WorkerFinished
 from reknit.worker.process import current_session, os_exit, script_runner
 from reknit.worker.process.failure import is_successful_exit, one_line
+from reknit.worker.ring.job.process import flush_events
 from reknit.worker.ring.script.loop import StepLoop
 from reknit.worker.state.output import copier
 
 from .roles.fence import Fence
-
-_PUBLISH_TIMEOUT = 3.0
 
 
 def report_at_script_end(
@@ -56,8 +55,7 @@ def report_at_script_end(
         # Without the result, each peer in turn would run the rest of the script.
         if session and session.leave_reason is None and not fence.is_closed:
             publish(describe_end())
-        if job.bus:
-            job.bus.close(_PUBLISH_TIMEOUT)
+        flush_events()
 
     current_session.at_script_end.push(on_script_end)
     os_exit.before_success(on_os_exit)

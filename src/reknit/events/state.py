@@ -114,6 +114,8 @@ class TrainerOutput(Event, frozen=True, tag="job.output"):
     best_checkpoint: str = ""
     # The run's step count at the planned end of this training, or 0 if it is not known yet.
     total_steps: int = 0
+    # Whether the process copies `output_dir` to the job's directory.
+    is_copied: bool = False
 
 
 # --- The start and the end of an attempt ---

@@ -76,7 +76,7 @@ async def _outcome_without_peers(run: Participation, code: int) -> tuple[NodeOut
     outcome, reason = local_outcome(run.status, run.node, code, run.stop, run.agent_left)
     output = run.status.output if outcome == "completed" else None
     # A process that native code ends with exit code 0 reports nothing.
-    if output is not None and await in_thread(has_incomplete_copy, run.spec, run.job):
+    if output is not None and await in_thread(has_incomplete_copy, run.spec, run.job, output):
         return "failed", describe_abandoned_copy(output.node)
     return outcome, reason
 

@@ -48,12 +48,12 @@ def find_result(spec: JobSubmitted, job: str, output: TrainerOutput, since: floa
     return TrainerResult()
 
 
-def has_incomplete_copy(spec: JobSubmitted, job: str) -> bool:
-    """Return whether a run may have started a copy, and is not known to have completed it."""
+def has_incomplete_copy(spec: JobSubmitted, job: str, output: TrainerOutput) -> bool:
+    """Return whether a run has started a copy, and is not known to have completed it."""
     try:
         copy = call_within(lambda: _read_copy(spec, job), spec.checkpoint_dir)
     except (OSError, ReknitError):
-        return True
+        return output.is_copied
     return copy is not None and not copy.is_complete
 
 

@@ -157,6 +157,28 @@ def test_kills_during_the_shutdown_of_python_do_not_fail_the_job(
     assert len(training.events("saved")) == 1
 
 
+def test_script_that_skips_its_exit_handlers_saves_its_model_once(
+    sandbox: Sandbox, reference: Training
+) -> None:
+    training = Training(sandbox, "ring", source=SOURCE + "os._exit(0)\n")
+    training.run(2, *FLAGS)
+    training.assert_equals(reference)
+    assert len(training.events("saved")) == 1
+
+
+def test_unreadable_storage_does_not_fail_a_finished_job_that_has_no_copy(
+    sandbox: Sandbox, reference: Training
+) -> None:
+    """An exit through native code leaves the outcome to the launcher."""
+    source = SOURCE + (
+        "os.rename('saved', 'moved'); os.symlink('saved', 'saved')\n"
+        "import ctypes; ctypes.CDLL(None)._exit(0)\n"
+    )
+    training = Training(sandbox, "ring", source=source)
+    training.run(1, *FLAGS, "--checkpoint-dir=saved")
+    training.assert_equals(reference)
+
+
 def test_successor_repeats_a_thread_that_was_killed_after_the_last_line(sandbox: Sandbox) -> None:
     source = after_training(
         "import threading\n"

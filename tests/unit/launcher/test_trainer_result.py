@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import JobSubmitted, TrainerOutput
-from reknit.launcher.trainer_result import find_result
+from reknit.launcher.trainer_result import find_result, has_incomplete_copy
 
 CHECKPOINTS = ["checkpoint-8/model.safetensors", "checkpoint-12/model.safetensors"]
 
@@ -33,3 +33,13 @@ def test_model_of_this_run_is_found(
     spec = JobSubmitted(run="r", script="train.py", checkpoint_dir=str(tmp_path / "runs"))
     result = find_result(spec, "j", TrainerOutput("r", "a", str(tmp_path), best), since=2)
     assert (result.model, result.is_visible) == (model, True)
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_unreadable_storage_matters_only_to_a_run_with_a_copy(
+    tmp_path: Path, is_copied: bool
+) -> None:
+    (tmp_path / "runs").symlink_to("runs")
+    spec = JobSubmitted(run="r", script="train.py", checkpoint_dir=str(tmp_path / "runs"))
+    output = TrainerOutput("r", "a", str(tmp_path), is_copied=is_copied)
+    assert has_incomplete_copy(spec, "j", output) == is_copied

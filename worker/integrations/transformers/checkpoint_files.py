@@ -21,6 +21,7 @@ from reknit.config.child_process_env import worker_context
 from reknit.events import TrainerOutput
 from reknit.worker.integrations.trainers import RequestedCheckpoint, report_later_checkpoint
 from reknit.worker.process import input_record
+from reknit.worker.state.output import copier
 
 RESUME_ARGUMENT = "resume_from_checkpoint"
 # The Trainer starts in mid-epoch only if it has a checkpoint path. It finds no files in this one.
@@ -134,7 +135,10 @@ class CheckpointFiles:
         directory, best = (path.decode(errors="backslashreplace") for path in paths)
         if input_record.current:
             input_record.current.record_output(str(self._directory))
-        self._publish(TrainerOutput(context.run, context.node, directory, best, total_steps))
+        is_copied = copier.current is not None
+        self._publish(
+            TrainerOutput(context.run, context.node, directory, best, total_steps, is_copied)
+        )
 
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:
         """Replace ``rotate_checkpoints``, which the Trainer calls after each save."""

@@ -194,7 +194,7 @@ def _drain() -> None:
 def report_end(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
     # The script may have called `join` without a `with` statement.
-    script_runner.at_exit(_flush_events)
+    script_runner.at_exit(flush_events)
     if isinstance(error, Exception) and (restart := current_session.history.review_error(error)):
         current_session.at_script_end.pop_all()  # The next main process ends the run.
         error = restart
@@ -241,7 +241,7 @@ def _needs_torchrun(error: Exception) -> bool:
 def _publish_failure(error: BaseException, context: WorkerContext) -> None:
     if session := current_session.current():
         session.handle_failure(error)  # This does nothing if it has already reported the error.
-        _flush_events()
+        flush_events()
         return
     event = failure(error, worker=context.worker, incarnation=context.incarnation)
     bus_thread = importlib.import_module("reknit.bus.bus_thread")
@@ -253,7 +253,8 @@ def _publish_failure(error: BaseException, context: WorkerContext) -> None:
         bus.close(_PUBLISH_TIMEOUT)
 
 
-def _flush_events() -> None:
+def flush_events() -> None:
+    """Publish the queued events of a process that is about to exit."""
     session = current_session.current()
     if session and session.bus:
         with suppress(ReknitError):
