@@ -32,6 +32,7 @@ from reknit.worker.process import (
     appended_files,
     dry_setup,
     input_record,
+    os_exit,
     script_runner,
 )
 from reknit.worker.process.failure import rank_error
@@ -251,7 +252,7 @@ def _handle_error(error: BaseException, agent: socket.socket) -> None:
 def _observe_inputs(spec: WorkerSpec, start: agent_channel.Start, args: list[str]) -> None:
     context = worker_context()
     if start.environment.get("RANK") == "0":
-        input_record.start(context, spec, args)
+        os_exit.before_success(input_record.start(context, spec, args).finish)
         input_record.keep_output(start.output_dir, context)
         appended_files.watch(context)
     if context.is_probe:

@@ -186,3 +186,14 @@ def test_late_node_compares_the_files_of_a_script_without_state(sandbox, program
     for kind in ("file", "module") if program == "train.py" else ("file",):
         with job.edited(kind) as words:
             assert words in job.run(code=2).shown
+
+
+def test_late_node_compares_the_modules_of_a_script_that_skips_its_exit_handlers(
+    sandbox: Sandbox,
+) -> None:
+    job = Experiment(sandbox, "restart", may_be_late=True)
+    sandbox.script("train.py", "import helper, os, pickle; pickle.dumps(os._exit); os._exit(0)")
+    job.run()
+    assert "trains nothing" in job.run().shown
+    with job.edited("module") as words:
+        assert words in job.run(code=2).shown

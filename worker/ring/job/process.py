@@ -32,6 +32,7 @@ from reknit.worker.process import (
     current_session,
     dry_setup,
     input_record,
+    os_exit,
     script_runner,
     script_snapshot,
     sigterm,
@@ -125,6 +126,7 @@ def main(
         imports.set_inheritable(False)
         recorder.start(imports, directory)
     inputs = input_record.start(context, spec, spec.args)
+    os_exit.before_success(inputs.finish)
     appended_files.watch(context)
     if context.is_probe:
         dry_setup.install()
