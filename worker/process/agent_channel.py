@@ -318,9 +318,9 @@ class ResultChanged(_Tagged, frozen=True):
 
 
 class CopyChanged(_Tagged, frozen=True):
-    """To the agent: whether the rank has yet to complete its copy of a Trainer's ``output_dir``."""
+    """To the agent: whether a Trainer's ``output_dir`` would lack its copy after an exit now."""
 
-    is_pending: bool
+    error: str | None  # Why the copy is incomplete. None clears an earlier error.
 
 
 class TrainingChanged(_Tagged, frozen=True):

@@ -13,7 +13,11 @@ from collections.abc import Collection, Sequence
 
 from reknit._utils.formatting import format_count
 from reknit.events import JobFinished, Member
-from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
+from reknit.job.run.lifecycle import (
+    REPEAT_AFTER_TRAINING,
+    describe_nan_weights,
+    describe_unsaved_result,
+)
 from reknit.job.status.text import describe_unverified
 from reknit.services.membership.failure_series import FailureSeries
 from reknit.services.membership.observations import LocalObservations
@@ -141,19 +145,14 @@ def _after_last_step(log_state: RingState) -> JobFinished:
             f"{describe_unverified(suspect)}, which were not repeated; delete the checkpoints "
             f"after step {suspect.good_step} with `reknit checkpoints rm`, and resume the run"
         )
+    unsaved = describe_unsaved_result([each.save_error for each in endings])
+    advice = unsaved or REPEAT_AFTER_TRAINING
     if main := next((each for each in endings if each.script_error), None):
-        return failed(
-            f"{main.worker}: {main.script_error}; the training is complete, so the same command "
-            "with this --job continues with the code after it",
-            root_worker=main.worker,
-        )
+        return failed(f"{main.worker}: {main.script_error}; {advice}", root_worker=main.worker)
     if all(each.relies_on_main for each in endings):
-        return failed(
-            "the main process was lost after the last step; the training is complete, so the same "
-            "command with this --job continues with the code after it"
-        )
-    if error := describe_unsaved_result([each.save_error for each in endings]):
-        return failed(error)
+        return failed(f"the main process was lost after the last step; {advice}")
+    if unsaved:
+        return failed(unsaved)
     reason = f"{format_count(len(endings), 'worker')} finished at step {step}"
     hashes = sorted({ending.state_hash for ending in endings if ending.state_hash})
     if len(hashes) > 1:

@@ -264,7 +264,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     save_error: str | None = None
     # This is the main process of a Trainer, and its script has ended too.
     ends_script: bool = False
-    # With `ends_script`, the exception that has ended the script, or empty if it has succeeded.
+    # With `ends_script`, the error of the script or of the copy of `output_dir`, or empty.
     script_error: str = ""
     # Whether it leaves the code under `ring.is_main_process` to another worker, without waiting.
     relies_on_main: bool = False

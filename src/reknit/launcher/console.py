@@ -433,7 +433,7 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
     line, state = _training_line(status, size, compact=compact), status.state
     if state == "paused" and world.awaiting:
         line += f"  paused: {waiting}"
-    elif state == "degraded" and status.degraded_reason:
+    elif state == "degraded":
         line += f"  degraded: {status.degraded_reason}"
     elif state not in ("running", "starting"):
         line += f"  {state}"

@@ -19,7 +19,11 @@ from reknit.checkpoint.storage import in_thread
 from reknit.deploy.service_health import launcher_replies, responding_nodes
 from reknit.events import AgentLeft
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.job.run.lifecycle import describe_abandoned_copy, describe_nan_weights
+from reknit.job.run.lifecycle import (
+    REPEAT_AFTER_TRAINING,
+    describe_abandoned_copy,
+    describe_nan_weights,
+)
 from reknit.job.run.stopping import NodeOutcome
 from reknit.job.run.terms import LauncherLease
 from reknit.job.status.cluster import GONE
@@ -165,10 +169,7 @@ def outcome_without_main(end: MainScriptEnd) -> tuple[NodeOutcome, str]:
     """Return the outcome of a completed ring whose script has not succeeded on another node."""
     if end == "continues":
         return "drained", "the script continues on the node of the main process"
-    return "failed", (
-        f"the main process {end} after the last step; the training is complete, so the same "
-        "command with this --job continues with the code after it"
-    )
+    return "failed", f"the main process {end} after the last step; {REPEAT_AFTER_TRAINING}"
 
 
 async def serve_remaining_nodes(run: Participation, console: Console) -> bool:

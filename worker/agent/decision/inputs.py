@@ -89,7 +89,8 @@ class Exited(Input, frozen=True):
     queued_steps: int = 0
     worked_seconds: float = 0.0
     stall: Stall | None = None
-    unsaved_result: str | None = None  # Why the final checkpoint of `reknit.State` is not durable.
+    # Why the final checkpoint, or the copy of a Trainer's `output_dir`, is not durable.
+    unsaved_result: str | None = None
     left_loop_early: bool = False
     before_first_collective: bool = False
 

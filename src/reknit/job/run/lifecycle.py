@@ -171,13 +171,17 @@ def is_stale_leave(
     return join_seq is not None and event.lost_join_seq != join_seq
 
 
+REPEAT_AFTER_TRAINING = (
+    "the training is complete, so the same command with this --job repeats only the code after it"
+)
+
+
 def describe_abandoned_copy(node: str) -> str:
     """Return why a run fails whose process has exited with code 0 without reaching its end."""
     return (
         "the script's process exited before the copy of its output_dir was complete; the files "
-        f"are still on node {node}; if the script ends in native code or with an imported _exit, "
-        "let it return or call os._exit(0); the same command with this --job repeats the code "
-        "after the training"
+        f"are still on node {node}; if the script ends in native code, let it return or call "
+        f"os._exit(0); {REPEAT_AFTER_TRAINING}"
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import xxhash
 
+from reknit.job.run.lifecycle import REPEAT_AFTER_TRAINING, describe_abandoned_copy
 from reknit.worker.integrations.transformers.output_copy import OutputCopy
 from reknit.worker.integrations.transformers.output_location import OutputLocation
 from reknit.worker.process import agent_channel, os_exit, script_runner
@@ -52,11 +53,12 @@ class RankOutput:
         end = _ScriptEnd.of(session)
         end.is_training = True
         end.writers |= writers | {0}
+        pending = agent_channel.CopyChanged(describe_abandoned_copy(node))
         # The other parts belong to the claim of rank 0, so they start afterward.
         for has_turn in (group.rank == 0, writes and group.rank != 0):
             if has_turn:
                 copy.start(own, part=group.rank, parts=len(end.writers))
-                agent_channel.send(session.socket, agent_channel.CopyChanged(is_pending=True))
+                agent_channel.send(session.socket, pending)
             group.barrier()  # Unlike the script's next collective, this waits long enough.
 
     def after_save(self) -> None:
@@ -139,19 +141,17 @@ class _ScriptEnd:
         script_runner.at_exit(self._finish, exit_code)
 
     def _finish(self, exit_code: int) -> None:
-        self._complete_copy(exit_code)
-        agent_channel.notify(self._session.socket, agent_channel.CopyChanged(is_pending=False))
+        error = self._complete_copy(exit_code)
+        agent_channel.notify(self._session.socket, agent_channel.CopyChanged(error))
 
-    def _complete_copy(self, exit_code: int) -> None:
+    def _complete_copy(self, exit_code: int) -> str | None:
         session = self._session
         self._lock(fcntl.LOCK_UN)
         # After a failure in a training, the restart is more urgent.
         if copier.current is None or session.agent.has_stopped or (exit_code and self.is_training):
-            return
+            return None
         if exit_code == 0:
             self._lock(fcntl.LOCK_EX)
             self._lock(fcntl.LOCK_UN)
         error = copier.current.finish(has_succeeded=exit_code == 0)
-        if error and exit_code == 0:
-            error += "; the same command with this --job repeats the code after the training"
-            agent_channel.notify(session.socket, agent_channel.ResultChanged(error))
+        return f"{error}; {REPEAT_AFTER_TRAINING}" if error and exit_code == 0 else None

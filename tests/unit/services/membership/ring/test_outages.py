@@ -112,6 +112,20 @@ def test_job_keeps_waiting_without_limit_or_while_starting_or_interrupted(
     assert cluster.replay().log_state.stop_request is None
 
 
+@pytest.mark.parametrize("save_error", [None, "the disk is full"])
+def test_failed_script_can_skip_the_training_only_after_the_final_checkpoint(
+    save_error: str | None,
+) -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=1)
+    cluster.start_run("a-0")
+    ending = {"ends_script": True, "script_error": "failed to copy out", "save_error": save_error}
+    cluster.publish(WorkerFinished(worker="a-0", incarnation=1, generation=1, step=9, **ending))
+    cluster.until(lambda: cluster.end is not None)
+    assert "failed to copy out" in cluster.end.reason
+    assert ("the training is complete" in cluster.end.reason) == (save_error is None)
+    assert ("the disk is full" in cluster.end.reason) == (save_error is not None)
+
+
 @pytest.mark.parametrize(
     ("errors", "outcome"), [(("unknown", None), "completed"), (("unknown", "full"), "failed")]
 )
