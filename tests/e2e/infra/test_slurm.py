@@ -167,7 +167,9 @@ def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm:
         notes[user], train = script(slurm, 100_000, user)
         path = slurm.directory / f"{user}.sbatch"
         path.write_text(batch_script(" ".join(map(str, train)), "t"))
-        slurm("sbatch", "-Jt", "-N2", "-wn[1-2]", path, user=user, HOME=f"{slurm.directory}/{user}")
+        account = {"user": user, "HOME": f"{slurm.directory}/{user}"}
+        slurm.create_secret(**account)
+        slurm("sbatch", "-Jt", "-N2", "-wn[1-2]", path, **account)
     for own in notes.values():
         wait_until_training_together(own, 2)
     slurm("scancel", "--user=daemon")

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from harness.sandbox import WITHOUT_OPTIMIZER
 from harness.waiting import until
-from support.servers.slurm import FINAL_STATES, ROOT, TIMEOUT_DIVISOR, Slurm
+from support.servers.slurm import FINAL_STATES, GUIDE, ROOT, TIMEOUT_DIVISOR, Slurm
 
 SCRIPT = ROOT / "tests/support/torchrun_scripts/slurm_training.py"
 JOIN_TIMEOUT = 180 // TIMEOUT_DIVISOR
@@ -75,8 +75,7 @@ class Note(NamedTuple):
 
 def batch_script(command: str, name: str, *edits: tuple[str, str]) -> str:
     """Return the guide's batch script, for nodes without GPUs that several jobs share."""
-    guide = (ROOT / "docs/how-to/slurm.md").read_text()
-    (script,) = re.findall(r"#!/bin/bash\n#SBATCH[^`]*", guide)
+    (script,) = re.findall(r"#!/bin/bash\n#SBATCH[^`]*", GUIDE.read_text())
     for old, new in (
         (" --gpus-per-node=8 --exclusive", ""),
         ("--job llm", f"--job {name}"),

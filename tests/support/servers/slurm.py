@@ -20,6 +20,7 @@ from pathlib import Path
 from harness.waiting import TIMEOUT, until
 
 ROOT = Path(__file__).resolve().parents[3]
+GUIDE = ROOT / "docs/how-to/slurm.md"
 ADDRESS = "10.77.0.9"  # Of the login node.
 NODES = {f"n{number}": f"10.77.0.{number}" for number in range(1, 5)}
 FINAL_STATES = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL"}
@@ -128,6 +129,10 @@ class Slurm:
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout
 
+    def create_secret(self, **account: str) -> None:
+        """Run the guide's first command, which the batch script relies on."""
+        self("bash", "-ec", re.findall(r"```bash\n([^`]*)", GUIDE.read_text())[0], **account)
+
     def show(self, job: str) -> dict[str, str]:
         """Return the fields of the job with the given ID."""
         return dict(re.findall(r"(\S+?)=(\S*)", self("scontrol", "show", "job", job)))
@@ -194,6 +199,7 @@ def cluster() -> Iterator[Slurm]:
                 assert init.stdout.readline() == b"up\n"
                 slurm = Slurm(directory, init.pid, env)
                 until(lambda: slurm("sinfo", "-hplow", "-o%D %T") == "4 idle\n", "nodes", every=0.5)
+                slurm.create_secret()
                 yield slurm
         finally:
             for group, _, _ in os.walk(cgroup, topdown=False):
