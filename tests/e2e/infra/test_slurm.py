@@ -215,7 +215,7 @@ def test_autoscaler_requests_a_node_from_slurm(slurm: Slurm) -> None:
 @pytest.mark.parametrize("name", slurm_faults.SCENARIOS)
 def test_batch_script_of_the_guide_survives_a_fault(name: str) -> None:
     results = slurm_faults.run(slurm_faults.SCENARIOS[name])
-    assert not any(result["problems"] for result in results.values()), results
+    assert not any(result["problems"] for result in results.values()), json.dumps(results)
 
 
 def test_second_submission_of_a_completed_job_fails(slurm: Slurm) -> None:
